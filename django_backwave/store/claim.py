@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from django_backwave.store import paused_names
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult, ScanResult
 from django_backwave.store.engines import engine
 from django_backwave.store.pending import priorities, ready_jobs
 from django_backwave.store.unreadable import quarantining_unreadable
@@ -63,10 +63,9 @@ def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
 
 
 @quarantining_unreadable
-def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = None) -> dict[str, float]:
-    """Return the queues with ready jobs, each with the seconds until its earliest comes due.
+def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = None) -> ScanResult:
+    """Find the queues with ready jobs. None asks for all queues.
 
-    Zero or less means due now. None asks for all queues. It takes one index step for each pair of
-    queue and priority: this is the whole cost of an idle poll.
+    It takes one index step for each pair of queue and priority: this is the whole cost of an idle poll.
     """
     return engine(using).scan(queues, using=using, now=now)

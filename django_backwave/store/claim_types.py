@@ -1,4 +1,4 @@
-"""What a claim asks the store for, and what it gets back."""
+"""What a claim asks the store for, and what it and a scan get back."""
 
 from __future__ import annotations
 
@@ -11,6 +11,13 @@ from django_backwave.core.protocol import Claim, ClaimAnswered, QueuePosition
 from django_backwave.core.work import Claimed
 from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.paused_names import Windows
+
+
+class ScanResult(NamedTuple):
+    """What a scan has found."""
+
+    due: dict[str, float]  # by queue: the seconds until its earliest ready job is due, zero or less if it is
+    may_have_lanes: bool = True  # False if no job waits at all, so that a listing would find nothing
 
 
 class ClaimRequest(NamedTuple):

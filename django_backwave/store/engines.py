@@ -9,7 +9,7 @@ from django_backwave.core.latches import NewLatch
 from django_backwave.core.limits import Grant, Head, LimitSnapshot
 from django_backwave.core.protocol import QueuePosition, Verdict
 from django_backwave.core.work import AttemptKey, NewJob
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult, Started
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult, ScanResult, Started
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.portable import engine as portable
 from django_backwave.store.postgres import engine as postgres
@@ -42,7 +42,7 @@ class Engine(Protocol):
     ) -> None:
         """Insert a latch for each pair of parent and child."""
 
-    def scan(self, queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
+    def scan(self, queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
         """Return the queues with ready jobs, each with the seconds until its first is due."""
 
     def claim(self, request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:

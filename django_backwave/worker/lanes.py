@@ -65,12 +65,12 @@ class Lanes:
         self._listing: Iterator[tuple[str, list[str]]] | None = None
         self._list_at = -math.inf
 
-    def scan(self, queues: Sequence[str] | None) -> dict[str, float]:
+    def scan(self, queues: Sequence[str] | None, *, may_have_lanes: bool = True) -> dict[str, float]:
         """Return entries for ``Scanned.due``: ``lanes_of(queue)`` for each queue that has lanes."""
         if self.declared:  # otherwise ``claim()`` declares, so a worker that meets no lane sends nothing
             self._declare()
         too_soon = self._monotonic() < self._list_at and not self._thorough
-        if not too_soon:
+        if not too_soon and (may_have_lanes or self._listing):
             self._list(queues)
         due = {lanes_of(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
         if self._listing or (too_soon and self.declared):

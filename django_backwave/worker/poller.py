@@ -47,8 +47,9 @@ from django_backwave.worker.lanes import Lanes
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
-#: The longest wait for events, in seconds: each round shows the watchdog that the poller is alive.
-LONGEST_WAIT = 1.0
+#: The longest wait for events, in seconds: each round shows the watchdog that the poller is alive. It is the
+#: longest wait for a scan at the usual ``POLL``, so that an idle poller wakes only once for each.
+LONGEST_WAIT = 1.25
 
 #: A shorter rest, in seconds, saves no wake-up.
 SHORTEST_REST = 0.002
@@ -201,8 +202,9 @@ class Poller(Watched):
         match command:
             case Scan(queues):
                 self._chores.sweep_if_draining()  # or ``--drain`` would exit before the sweep made jobs due
+                due, may_have_lanes = scan(queues, using=using)
                 # The driver treats a queue's lanes, where its limited jobs wait, as one more queue.
-                due = scan(queues, using=using) | self._lanes.scan(queues)
+                due |= self._lanes.scan(queues, may_have_lanes=may_have_lanes)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
                 request = ClaimRequest.of(command, lease=runtime.options.lease)

@@ -47,7 +47,7 @@ def test_what_is_due_is_claimed_and_nothing_else():
     past, _future = due(-HOUR), due(HOUR)
 
     assert [job.job_id for job in take()] == [past.pk]
-    assert 3500 < scan(None, using="default")["default"] <= 3600
+    assert 3500 < scan(None, using="default").due["default"] <= 3600
 
 
 def test_a_job_is_due_at_the_instant_of_its_enqueue():

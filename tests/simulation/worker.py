@@ -499,9 +499,9 @@ class Process:
         """Return what to do at the store: its kind, and the call."""
         match commands[0]:
             case Scan(queues) if self.world.plan.limits:
-                return "scan", lambda _: claim.scan(queues, using=ALIAS) | self._lanes.scan(queues)
+                return "scan", lambda _: self._scan_with_lanes(queues)
             case Scan(queues):
-                return "scan", lambda _: claim.scan(queues, using=ALIAS)
+                return "scan", lambda _: claim.scan(queues, using=ALIAS).due
             case Claim() as command:
                 return "claim", partial(self._claim, command)
             case Settle(reports):
@@ -516,6 +516,10 @@ class Process:
                 prune = partial(retention.prune, keep_done=keep, keep_dead=keep, using=ALIAS)
                 return "prune", lambda _: prune()
         raise AssertionError(commands)
+
+    def _scan_with_lanes(self, queues: tuple[str, ...] | None) -> dict[str, float]:
+        due, may_have_lanes = claim.scan(queues, using=ALIAS)
+        return due | self._lanes.scan(queues, may_have_lanes=may_have_lanes)
 
     def _settling(self, reports: tuple[Report, ...], claims: list[StoreCommand]) -> tuple[str, Any]:
         self.world.oracles.sends(reports, self.name)

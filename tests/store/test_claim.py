@@ -86,7 +86,7 @@ def test_only_ready_jobs(state):
     ready(state=state)
 
     assert claim() == []
-    assert scan(None, using="default", now=NOW) == {}
+    assert scan(None, using="default", now=NOW).due == {}
 
 
 def test_running_jobs_are_left_alone():
@@ -101,7 +101,7 @@ def test_only_the_queue_asked_for():
     mail, _ = ready(queue="mail"), ready(queue="video")
 
     assert ids(claim("mail")) == [mail.pk]
-    assert list(scan(None, using="default", now=NOW)) == ["video"]
+    assert list(scan(None, using="default", now=NOW).due) == ["video"]
 
 
 def test_scan_gives_the_wait_until_each_queue_is_due():
@@ -114,7 +114,7 @@ def test_scan_gives_the_wait_until_each_queue_is_due():
     ready(queue="ended", state=JobState.SUCCEEDED)
 
     for queues in (None, ["now", "soon", "top", "ended"]):
-        waits = scan(queues, using="default", now=NOW)
+        waits = scan(queues, using="default", now=NOW).due
 
         assert waits == pytest.approx({"now": -5, "soon": 30, "top": 40})
 
@@ -123,10 +123,27 @@ def test_scan_of_given_queues():
     """The scan of given queues leaves out the others, and those without a ready job."""
     ready(queue="a"), ready(queue="b", run_after=after(7)), ready(queue="c")
 
-    waits = scan(["b", "a", "nothing"], using="default", now=NOW)
+    waits = scan(["b", "a", "nothing"], using="default", now=NOW).due
 
     assert waits == pytest.approx({"a": 0, "b": 7})
-    assert scan([], using="default", now=NOW) == {}
+    assert scan([], using="default", now=NOW).due == {}
+
+
+@pytest.mark.parametrize("queues", [None, ["a"]], ids=["all", "given"])
+def test_a_scan_tells_whether_to_look_for_lanes(queues):
+    """Only PostgreSQL's can rule them out without a further statement."""
+    ready(queue="a", run_after=after(7))
+    assert scan(queues, using="default", now=NOW) == ({"a": 7}, connection.vendor != "postgresql")
+
+    ready(queue="a", state=JobState.WAITING.value, lane="export")
+
+    assert scan(queues, using="default", now=NOW) == ({"a": 7}, True)
+
+
+@pytest.mark.only_on("sqlite", "mysql")  # `tests/costs` has the count for PostgreSQL
+def test_a_scan_that_finds_nothing_is_one_statement(django_assert_num_queries):
+    with django_assert_num_queries(1):
+        scan(None, using="default")
 
 
 def test_a_claim_hands_over_the_row():

@@ -310,7 +310,7 @@ class TestZoneFiveHoursAway:
     def test_the_real_clock_says_due(self):
         insert_one(job := new_job(), using="default")
 
-        waits = scan(None, using="default")
+        waits = scan(None, using="default").due
         [taken] = claim("default", 1, worker=WORKER, lease=60, using="default")
 
         assert -60 < waits["default"] <= 0
@@ -340,7 +340,7 @@ def test_names_compare_byte_for_byte(twin):
     taken = claim("order:a", 5, worker=WORKER, lease=60, using="default", now=NOW)
 
     assert [each.job_id for each in taken] == [job.id]
-    assert scan(["order:a", twin], using="default", now=NOW) == {twin: 0}
+    assert scan(["order:a", twin], using="default", now=NOW).due == {twin: 0}
     assert [each.pk for each in Job.objects.filter(name=twin)] == [other.id]
 
 

@@ -158,7 +158,7 @@ class TestPostgres:
 
         root = plan(*statement)
 
-        assert_indexed(root, "backwave_claim")
+        assert_indexed(root, "backwave_claim", "backwave_waiting")
         assert buffers(root) < 300
 
     def test_sweep(self):
@@ -205,13 +205,12 @@ class TestPostgres:
 
     def test_prune(self):
         """The prune reads the oldest jobs of a state only."""
-        _window, select, *_ = statements(prune, keep_done=86400 * 900.0, keep_dead=None, limit=10)
+        question, _window, select, *_ = statements(prune, keep_done=86400 * 900.0, keep_dead=None, limit=10)
 
-        root = plan(*select)
-
-        assert_indexed(root, "backwave_finished")
-        assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
-        assert buffers(root) < 100
+        for root in (plan(*question), plan(*select)):
+            assert_indexed(root, "backwave_finished")
+            assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
+            assert buffers(root) < 100
 
     def test_a_release_and_the_end_of_a_dead_worker(self):
         """Of what one worker holds, however much is kept; its own connections sort nothing."""

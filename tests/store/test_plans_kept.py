@@ -68,7 +68,7 @@ def work(using, times=1):
     """Do all that is done over and over again, with one job each time."""
     for _ in range(times):
         ready(now=None, queue="default")
-        assert list(scan(None, using=using)) == list(scan(["default"], using=using)) == ["default"]
+        assert list(scan(None, using=using).due) == list(scan(["default"], using=using).due) == ["default"]
         [job] = store_claim(ClaimRequest("default", 10, 10, 60.0), worker=WORKER, using=using).jobs
         keys = {job.key: None}
         assert renew(keys, worker=WORKER, lease=60, using=using) == {job.key: Renewal.RENEWED}

@@ -76,7 +76,7 @@ def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     priorities: defaultdict[str, list[int]] = defaultdict(list)
     for queue, priority in monitor.ready_tracks(limit=MOST, using=using):
         priorities[queue].append(priority)
-    waits = scan(None, using=using, now=at)
+    waits = scan(None, using=using, now=at).due
     return {queue: (-due_in, priorities[queue]) for queue, due_in in waits.items() if priorities[queue]}
 
 

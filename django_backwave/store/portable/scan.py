@@ -2,29 +2,23 @@
 
 from collections.abc import Sequence
 from datetime import datetime
-from itertools import chain
 
 from django_backwave.base.instants import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import require
+from django_backwave.store.claim_types import ScanResult
 from django_backwave.store.database import clock
 from django_backwave.store.pending import priorities, ready_jobs, ready_queues
 
 
-def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
-    """Return the seconds until the earliest job of each queue is due."""
-    at = clock.read(using, now)
-    return {
-        name: (to_utc(earliest) - at).total_seconds()
-        for name in ready_queues(queues, using)
-        if (earliest := _earliest(name, using)) is not None
-    }
-
-
-def _earliest(queue: str, using: str) -> datetime | None:
-    return min(
-        chain.from_iterable(_first(queue, level, using) for level in priorities(queue, using)), default=None
-    )
+def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
+    """Return the seconds until the earliest job of each queue is due. Reads the clock only if one has any."""
+    due: dict[str, float] = {}
+    for queue in ready_queues(queues, using):
+        if firsts := [at for level in priorities(queue, using) for at in _first(queue, level, using)]:
+            now = clock.read(using, now)
+            due[queue] = (to_utc(min(firsts)) - now).total_seconds()
+    return ScanResult(due)
 
 
 def _first(queue: str, priority: int, using: str) -> list[datetime]:

@@ -5,8 +5,6 @@ from datetime import datetime
 from functools import cache
 from typing import Any
 
-from django.db import connections
-
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import fence
@@ -25,9 +23,7 @@ def renew(
     now: datetime | None,
 ) -> dict[AttemptKey, bool]:
     """Return the renewed attempts, each with whether its cancel was requested."""
-    connection = connections[using]
-    table = connection.ops.quote_name(Job._meta.db_table)
-    sql = _renew_sql(table, clock.instant_sql(now), with_progress=bool(progress))
+    sql = _renew_sql(f'"{Job._meta.db_table}"', clock.instant_sql(now), with_progress=bool(progress))
     keys = sorted(held)
     values: dict[str, Any] = {
         "ids": arrays.uuids(key.job_id for key in keys),

@@ -4,21 +4,20 @@ from collections.abc import Sequence
 from datetime import datetime
 from functools import cache
 
-from django.db import connections
-
-from django_backwave.core.states import READY
+from django_backwave.core.states import READY, WAITING
 from django_backwave.models import Job
 from django_backwave.models.fields import readable
+from django_backwave.store.claim_types import ScanResult
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plans
 
 
-def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
-    """Return the seconds until the earliest job of each queue is due."""
-    connection = connections[using]
-    table = connection.ops.quote_name(Job._meta.db_table)
-    sql = _scan_sql(table, clock.instant_sql(now), every=queues is None)
-    return dict(plans.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
+def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
+    """Return the seconds until the earliest job of each queue is due, and whether any job waits."""
+    sql = _scan_sql(f'"{Job._meta.db_table}"', clock.instant_sql(now), every=queues is None)
+    due = dict(plans.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
+    any_waits = due.pop(None, None) is not None
+    return ScanResult(due, may_have_lanes=any_waits)
 
 
 @cache
@@ -44,6 +43,7 @@ def _scan_sql(table: str, instant: str, *, every: bool) -> str:
                  WHERE j.state = {READY} AND j.queue = level.queue AND j.priority > level.priority
                  ORDER BY j.priority LIMIT 1) next"""
     # Before version 17, PostgreSQL refuses to subtract an infinite instant.
+    # The row without a queue says that a job waits. It is searched backwards, as in ``list_lanes()``.
     return f"""
         WITH RECURSIVE level(queue, priority) AS ({level})
         SELECT level.queue, extract(epoch FROM {readable("min(first.due_at)")} - {instant})::float8
@@ -52,4 +52,5 @@ def _scan_sql(table: str, instant: str, *, every: bool) -> str:
              WHERE j.state = {READY} AND j.queue = level.queue AND j.priority = level.priority
              ORDER BY j.due_at LIMIT 1) first
          GROUP BY level.queue
+        UNION ALL (SELECT NULL, 0 FROM {table} j WHERE j.state = {WAITING} ORDER BY j.queue DESC LIMIT 1)
     """
