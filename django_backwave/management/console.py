@@ -5,6 +5,7 @@ import logging
 import re
 import sys
 from collections.abc import Callable, Collection
+from functools import partial
 
 from django.conf import settings
 from django.core.management.color import Style
@@ -96,7 +97,7 @@ def log_to_console(verbosity: int, style: Style, *, celerys: Collection[logging.
         last.setLevel(logging.INFO)
     for each in celerys:
         each.addFilter(_is_for_celerys_format)
-    capture.before_handlers[:] = [] if logging.root.handlers else [lambda: _adopt_basic_config(formatter)]
+    capture.before_handlers[:] = [] if logging.root.handlers else [partial(_adopt_basic_config, formatter)]
 
 
 def _leave_out_djangos_lines(celerys: Collection[logging.Handler]) -> None:

@@ -12,7 +12,7 @@ from django.db.models import Case, Value, When
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
-from django_backwave.core.outcome import Cancelled, Decision, Released, Unroutable, decide
+from django_backwave.core.outcome import Cancelled, Decision, Released, Snoozed, Unroutable, decide
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
@@ -39,6 +39,7 @@ class Settlement(NamedTuple):
     tags: tuple[tuple[str, str], ...]
     progress: str | None
     unstarted: bool = False
+    receives: bool = False  # the job begins to wait for an event
 
     @property
     def job_id(self) -> UUID:
@@ -65,7 +66,8 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     unstarted = report.started_after is None and isinstance(outcome, Released | Unroutable | Cancelled)
-    return Settlement(job.key, report, decision, recorded, report.tags, report.progress, unstarted)
+    receives = isinstance(outcome, Snoozed) and outcome.receives
+    return Settlement(job.key, report, decision, recorded, report.tags, report.progress, unstarted, receives)
 
 
 class CompletionResult(Enum):

@@ -19,7 +19,7 @@ from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Deadline, Host
+from django_backwave.worker.running.state import AttemptSteps, Deadline, Handler, Host
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5
@@ -36,8 +36,8 @@ class Attempt(Execution):
     ) -> None:
         # Heartbeats keep the lease; the driver's clock is not asked about it.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
-        now = worker_clock.monotonic()
-        super().__init__(job, Host(worker, using, around=hooks.around()), switch, now, began)
+        host = Host(worker, using, around=hooks.around())
+        super().__init__(job, Handler.of(job.name), host, switch, worker_clock.monotonic(), began)
         self._replays = replays
         self._began_at: datetime | None = None
         self._beats: list[datetime] = []
@@ -89,10 +89,9 @@ class Attempt(Execution):
         # Always the longest backoff, so that a test knows how far to move the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
-    def _find_steps(self, task: BackWaveTask | None) -> StepRunner | None:
-        if not isinstance(steps := super()._find_steps(task), StepRunner):
-            return None
-        steps.replays = self._replays
+    def _new_steps(self, task: BackWaveTask) -> AttemptSteps:
+        if isinstance(steps := super()._new_steps(task), StepRunner):
+            steps.replays = self._replays
         return steps
 
     def _ended(self, outcome: Outcome) -> Report:

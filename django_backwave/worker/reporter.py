@@ -56,9 +56,8 @@ _SUCCEEDED = AttemptOutcome.SUCCEEDED.value
 class Reporter:
     """Queues log lines and signals, and sends them in order from its own thread."""
 
-    def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
-        """``before`` is called in the reporter's thread before each item."""
-        self._before = before
+    def __init__(self) -> None:
+        self.before: Callable[[], None] = lambda: None  # called in the reporter's thread before each item
         self._queue: queue.SimpleQueue[Item | None] = queue.SimpleQueue()
         self._dropped = 0  # items that found the queue full, since the last warning about it
         self.hears_starts: bool | None = None  # None until ``check_receivers``: check at each start
@@ -170,28 +169,27 @@ class Reporter:
                 self._busy_since = clock.monotonic()
                 try:
                     lending.take_back()  # a log handler may query too
-                    self._before()
+                    self.before()
                     (base.copy() if context is None else context).run(call, signaller)
                 except DatabaseError as error:
                     logger.warning("action=notify_failed error=%s: a signal is lost", type(error).__name__)
                 except BaseException:  # SystemExit would end the thread, and with it the worker
                     logger.exception("action=notify_failed")
                 self._busy_since = None
-                self._log_dropped()
+                if self._dropped and self._queue.qsize() < MOST_QUEUED // 4:
+                    self._log_dropped()
                 if self._queue.empty():
                     signaller.rest()
         finally:
             hygiene.close_all()
 
     def _log_dropped(self) -> None:
-        """Warn of the items that were dropped, once the queue has room again."""
-        if self._dropped and self._queue.qsize() < MOST_QUEUED // 4:
-            dropped, self._dropped = self._dropped, 0
-            logger.warning(
-                "action=notify_behind untold=%s: log lines and signals were dropped, because a signal "
-                "receiver or log handler is too slow",
-                dropped,
-            )
+        dropped, self._dropped = self._dropped, 0
+        logger.warning(
+            "action=notify_behind untold=%s: log lines and signals were dropped, because a signal "
+            "receiver or log handler is too slow",
+            dropped,
+        )
 
 
 def as_given_up(execution: Execution, decision: Decision) -> GivenUp:

@@ -25,7 +25,7 @@ from django_backwave.store.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from tests.contract import handlers
 from tests.factories import claim
 
@@ -103,7 +103,7 @@ def run_due(*queues: str) -> None:
                 at = clock.monotonic()
                 switch = StopSwitch(lease_ends=at + 60, clock=clock.monotonic)
                 execution = Execution(
-                    job, Host(WORKER, "default"), switch, claimed_at=at, began=reporter.began
+                    job, Handler.of(job.name), Host(WORKER, "default"), switch, at, began=reporter.began
                 )
                 _run(execution)
                 verdicts = settle([execution.report], worker=WORKER, unroutable_grace=60, using="default")
@@ -114,5 +114,5 @@ def run_due(*queues: str) -> None:
 
 
 def _run(execution: Execution) -> None:
-    run = async_to_sync(execution.arun) if execution.is_async else execution.run
+    run = async_to_sync(execution.arun) if execution.handler.is_async else execution.run
     contextvars.copy_context().run(run)

@@ -61,7 +61,7 @@ def stop():
 
 def own_work():
     handler = globals()[os.environ["CALLS_HANDLER"]].func
-    logger = logging.Logger("alone", logging.getLogger("django_backwave").level)  # noqa: LOG001
+    logger = logging.Logger("alone", logging.getLogger("django_backwave").level)
     logger.addHandler(logging.StreamHandler(io.StringIO()))
     start()
     for number in range(JOBS):

@@ -16,7 +16,7 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Cancelled, Failed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from tests.client import hooks
 from tests.core.bench import claimed
 
@@ -34,7 +34,9 @@ def attempt(monkeypatch, settings):
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         job = claimed(name=NAME, headers=headers)
-        execution = Execution(job, Host("host:1:a", "default", around=around()), switch, claimed_at=0.0)
+        execution = Execution(
+            job, Handler.of(job.name), Host("host:1:a", "default", around=around()), switch, claimed_at=0.0
+        )
         hooks.LOG.clear()
         if told:
             switch.request_stop(told)

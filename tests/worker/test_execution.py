@@ -23,7 +23,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.errors import MESSAGE_LENGTH, TRACEBACK_LENGTH
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"
@@ -43,7 +43,7 @@ def attempt(monkeypatch):
             switch.request_stop(reason)
         name = options.get("job_name", NAME)
         job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
-        return Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0).run()
+        return Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0).run()
 
     return run
 
@@ -85,7 +85,7 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
             return super().request_stop(reason)
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
-    attempt = Execution(claimed(), Host("host:1:a", "default"), switch, claimed_at=0.0)
+    attempt = Execution(claimed(), Handler(None), Host("host:1:a", "default"), switch, claimed_at=0.0)
     attempt.request_stop(StopReason.CANCEL)
 
     assert cancelled == [StopReason.CANCEL]
@@ -336,7 +336,7 @@ def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     monkeypatch.setattr(registry, "resolve", {}.get)
     job = claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-    report = Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0).run()
+    report = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0).run()
 
     assert report.outcome == Unroutable("no handler here is named 'shop.gone'")
     assert report.started_after is None

@@ -24,7 +24,7 @@ from django_backwave.worker.database import hygiene, outages, use
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.running.coroutines import _Threads
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
@@ -53,9 +53,8 @@ class Thread:
         """Run a handler and return its outcome, once the thread is done with the cleaning up."""
         self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        self._threads.submit(
-            Execution(claimed(name="handler"), Host("host:1:a", "default"), switch, claimed_at=0.0)
-        )
+        job, host = claimed(name="handler"), Host("host:1:a", "default")
+        self._threads.submit(Execution(job, Handler.of(job.name), host, switch, claimed_at=0.0))
         return self._reports.get(timeout=PATIENCE).outcome
 
     def run(self, handler):

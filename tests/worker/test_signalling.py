@@ -29,7 +29,7 @@ from django_backwave.worker import clock, signalling
 from django_backwave.worker import reporter as reporter_module
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import NOW, WORKER, lapsed, row
@@ -82,7 +82,14 @@ def run(monkeypatch, reporter):
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         job = claimed(name=NAME, **changes)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        execution = Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0, began=reporter.began)
+        execution = Execution(
+            job,
+            Handler.of(job.name),
+            Host("host:1:a", "default"),
+            switch,
+            claimed_at=0.0,
+            began=reporter.began,
+        )
         contextvars.copy_context().run(execution.run)
         reporter.settled([(execution, verdict)], grace=0.0)
         assert reporter.said()
@@ -201,7 +208,7 @@ def test_a_job_that_is_quarantined(run, heard):
 def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, heard):
     job, now = claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-    execution = Execution(job, Host("host:1:a", "default"), switch, claimed_at=now - 20)
+    execution = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=now - 20)
     execution.started_at = now - 10
     execution.overdue = Report(job, timed_out(5.0, still_running=True), jitter=0.0, started_after=10.0)
 
@@ -477,7 +484,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
         )
         job = claimed(name=NAME, attempt=1, max_attempts=1)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        execution = Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0)
+        execution = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0)
         execution.run()
         reporter.settled([(execution, Verdict.APPLIED)], grace=0.0)
 

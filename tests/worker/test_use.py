@@ -85,7 +85,7 @@ def test_the_first_job_of_an_async_slot_is_watched_too():
         patience.slot.set(patience.Slot())
         ask("default", "CREATE TEMPORARY TABLE scratch (n int)")
         connection.close()
-        return use.end() == {connections["default"]}
+        return use.end()[1] == {connections["default"]}
 
     assert asyncio.run(asyncio.to_thread(contextvars.Context().run, in_the_slot_s_thread))
 

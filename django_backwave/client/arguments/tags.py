@@ -43,10 +43,10 @@ def call_in(payload: str) -> Call:
     """Return the call in a payload's text. Raises ValueError or RecursionError if there is none."""
     stored = decode_json(payload)
     if type(stored) is dict:
-        read = read_call(stored)
+        read = read_call(stored) if (typed := is_typed(stored)) else stored
         args, kwargs = read.get("args"), read.get("kwargs")
         if type(args) is list and type(kwargs) is dict:
-            return Call(args, kwargs, read is not stored)
+            return Call(args, kwargs, typed)
     raise ValueError('it is not {"args": [...], "kwargs": {...}}')
 
 

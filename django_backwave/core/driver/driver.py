@@ -221,7 +221,8 @@ class Driver:
             case ClaimAnswered():
                 return self._claimed(event)
             case Finished(now, reports):
-                if withdrawn := sum(report.withdrawn for report in reports):  # they waited for runners
+                # Those that have waited for runners. One with a duration has had its turn.
+                if withdrawn := sum(report.withdrawn for report in reports if report.took is None):
                     self._handed_back(withdrawn)
                 self._finished(reports, now)
             case Withdrawn(now, reports):

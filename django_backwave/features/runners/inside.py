@@ -21,9 +21,9 @@ from django_backwave.features.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.running import forks
-from django_backwave.worker.running.execution import BoundCall, Execution
+from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frames import forget_variables
-from django_backwave.worker.running.state import SILENT, Host
+from django_backwave.worker.running.state import SILENT, Handler, Host
 
 
 class LogToWorker:
@@ -59,7 +59,8 @@ class InsideExecution(Execution):
         page: SharedPage,
         stop_timers: Callable[[], None],
     ) -> None:
-        super().__init__(job, host, MirroredSwitch(page), claimed_at, self._share_start)
+        handler = Handler.of(job.name)
+        super().__init__(job, handler, host, MirroredSwitch(page), claimed_at, self._share_start)
         self._channel = channel
         self._page = page
         self._stop_timers = stop_timers
@@ -123,13 +124,11 @@ class InsideExecution(Execution):
     def _new_notes(self) -> Notes:
         return Notes(on_progress=self._share_progress)
 
-    def _route(self, task: BackWaveTask | None, *, on_loop: bool) -> BoundCall | Outcome:
-        if self.is_async:  # the runner's code may be newer than the worker's
+    def _route(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
+        if self.handler.is_async:  # the runner's code may be newer than the worker's
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
         call = super()._route(task, on_loop=on_loop)
-        if isinstance(call, BoundCall):
-            return BoundCall(call.task, partial(self._then_stop_timers, call.function))
-        return call
+        return partial(self._then_stop_timers, call) if callable(call) else call
 
     def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
         """Call the handler, and stop the timers that it has left: they could interrupt the commit."""

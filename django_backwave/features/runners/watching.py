@@ -35,6 +35,7 @@ from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.running import outcomes
 from django_backwave.worker.running.errors import describe, storable
 from django_backwave.worker.running.execution import Execution, NotItsTurn
+from django_backwave.worker.running.state import Handler
 
 logger = get_logger("worker")
 
@@ -71,6 +72,7 @@ class WatchingExecution(Execution):
     ) -> None:
         """The other arguments are those of ``Execution``."""
         super().__init__(*args)
+        self.handler = Handler(task)  # needs no connection, because the runner connects, and not this thread
         self.notes = self._new_notes()
         self._task = task
         self._pool = pool
@@ -97,10 +99,6 @@ class WatchingExecution(Execution):
         if sent_at is not None and (started_at or now) - sent_at >= SLOW_START:
             return SLOW_RUNNER_CAUSE if started_at is None else ""
         return "" if self._waited >= SLOW_START else super().new_cause
-
-    @property
-    def needed_database(self) -> None:
-        """None, because the runner connects, and not the thread that watches it."""
 
     def worker_stops(self) -> None:
         """Give up the wait for a runner: its start may hang, and the handler would have little time left."""

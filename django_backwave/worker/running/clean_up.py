@@ -47,7 +47,8 @@ class CleanUp:
 
         Without ``lend`` the thread may go on querying, and must call ``hygiene.lend`` when it has finished.
         """
-        may_begin = self.hygiene.before(execution.needed_database, execution.job)
+        needed = execution.using if execution.handler.needs_connection else None
+        may_begin = self.hygiene.before(needed, execution.job)
         report = context.run(execution.run if may_begin else execution.put_off)
         if (slot := context.get(patience.slot)) is not None:
             slot.ended += 1

@@ -16,6 +16,7 @@ from django.db import DatabaseError, InterfaceError
 from django_backwave.base.task_receivers import is_signalled
 from django_backwave.client import hooks, registry
 from django_backwave.client.context import Steps, StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import Report, StopReason, Verdict
@@ -83,11 +84,26 @@ class Host(NamedTuple):
     on_progress: Callable[[], object] = _nothing
 
 
+class Handler(NamedTuple):
+    """What all attempts with one job name share. ``task`` is None if no handler here has that name."""
+
+    task: BackWaveTask | None
+    is_async: bool = False  # it belongs on the event loop
+    needs_connection: bool = False  # its slot must have one before it begins
+
+    @classmethod
+    def of(cls, name: str) -> Handler:
+        """Look a job name up."""
+        task = registry.resolve(name)
+        return cls(None) if task is None else cls(task, registry.is_async(task), task.needs_connection)
+
+
 @dataclass(slots=True, repr=False, eq=False)
 class AttemptState:
     """An attempt that this worker holds. Its instants are monotonic seconds."""
 
     job: Claimed
+    handler: Handler
     host: Host
     switch: StopSwitch
     claimed_at: float
@@ -140,21 +156,9 @@ class AttemptState:
         return "" if self.started_at is not None and self.job.unroutable_for is not None else None
 
     @property
-    def is_async(self) -> bool:
-        """Whether the handler is a coroutine function and belongs on the event loop."""
-        task = registry.resolve(self.job.name)
-        return task is not None and registry.is_async(task)
-
-    @property
     def is_signalled(self) -> bool:
         """Whether Django's task signals are sent for it."""
         return is_signalled(self.job.schema)
-
-    @property
-    def needed_database(self) -> str | None:
-        """The alias without which the handler must not begin."""
-        task = registry.resolve(self.job.name)
-        return self.using if task is not None and task.needs_connection else None
 
     @property
     def mark_writer(self) -> MarkWriter:
@@ -169,7 +173,7 @@ class AttemptState:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the COMMIT of an atomic success raised, so that nobody knows whether it was applied."""
-        return self.has_written_success and not self.landed
+        return self.completion is not None and self.completion.written and not self.landed
 
     def request_stop(self, reason: StopReason) -> None:
         """Give the handler a reason to stop; an async one is cancelled, too."""

@@ -18,7 +18,7 @@ from django_backwave.features.runners.runner import Launch
 from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Handler, Host
 from tests.core.bench import claimed
 from tests.processes import wait_until
 
@@ -103,7 +103,8 @@ def new_pool(**lifetime):
 
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
-    arguments = claimed(name=apart.job_name, **changes), Host("worker", "default"), switch, clock.monotonic()
+    job = claimed(name=apart.job_name, **changes)
+    arguments = job, Handler.of(job.name), Host("worker", "default"), switch, clock.monotonic()
     alone = partial(batches.run, Mock(reserve=Mock(return_value=[])))
     return WatchingExecution(apart, runners, alone, lambda _: paused, *arguments)
 
