@@ -18,10 +18,12 @@ from django.dispatch import receiver
 
 from django_backwave import job
 from django_backwave.base.internal_signals import worker_event
-from django_backwave.core.driver import driver, prefetch
+from django_backwave.core.driver import chores, driver, prefetch
+from django_backwave.worker import worker
 from django_backwave.worker.poller import Poller
 
-JOBS = 3000
+JOBS = int(os.environ["CALLS_JOBS"])
+NEVER = 1e6  # seconds
 TOOL = sys.monitoring.PROFILER_ID
 
 calls = []
@@ -49,14 +51,14 @@ def start():
 
 
 def stop():
-    """Return the calls of each function for each job. What happens by the clock is too rare to show."""
+    """Return the calls of each function for each job."""
     sys.monitoring.set_events(TOOL, 0)
     sys.monitoring.free_tool_id(TOOL)
     modules = {getattr(module, "__file__", None): name for name, module in list(sys.modules.items())}
     counts = Counter()
     for code, count in Counter(calls).items():
         counts[f"{modules.get(code.co_filename, 'generated')}:{code.co_qualname}"] += count
-    return {name: each for name, count in counts.items() if (each := round(count / JOBS, 1))}
+    return {name: count / JOBS for name, count in counts.items()}
 
 
 def own_work():
@@ -88,4 +90,8 @@ def round_after_the_handlers(poller, one_round=Poller._round):
 
 # The size of a batch would depend on the machine's speed. Now each is full, and ends before the next.
 Poller._round = round_after_the_handlers
-prefetch.WITHIN = driver.HAND_BACK_AFTER = 1e6
+prefetch.WITHIN = driver.HAND_BACK_AFTER = NEVER
+
+# So would the share of all that happens by the clock.
+worker.WATCH_EVERY = driver.BEAT_EVERY = NEVER
+chores.CHORES.update({chore: pace._replace(every=NEVER) for chore, pace in chores.CHORES.items()})

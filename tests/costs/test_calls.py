@@ -26,7 +26,7 @@ pytestmark = [
 
 ACCEPTED = Path(__file__).with_name("calls.json")
 MAY_GROW = 0.03
-JOBS = 3000
+JOBS = 5000
 
 #: The handler and the worker's verbosity.
 KINDS = {
@@ -43,17 +43,20 @@ def count(kind, folder):
     name, file = f"tests.costs.counted.{handler}", folder / "calls.json"
     insert_many([new_job(name=name, payload=payload) for payload in payloads], using="default")
     process = run_command(
-        *("backwave_worker", "--drain", "--verbosity", verbosity),
+        *("backwave_worker", "--drain", "--lease", "3600", "--verbosity", verbosity),
         DJANGO_SETTINGS_MODULE="tests.costs.settings",
         CALLS_FILE=str(file),
         CALLS_HANDLER=handler,
+        CALLS_JOBS=str(JOBS),
     )
     assert process.code == 0, process
     assert Job.objects.filter(state=JobState.SUCCEEDED).count() == JOBS
     assert len(process.said("outcome=succeeded")) == (JOBS if verbosity == "1" else 0)
     counted = json.loads(file.read_text())
     added = Counter(counted["all"]) - Counter(counted["own"])
-    return sum(counted["all"].values()), {name: round(added[name], 1) for name in sorted(added)}
+    # Rounding leaves out what a worker does once, or once for a batch.
+    whole = {name: round(added[name]) for name in sorted(added) if round(added[name])}
+    return sum(counted["all"].values()), whole
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -64,7 +67,7 @@ def test_the_calls_for_each_job_have_not_grown(kind, tmp_path):
         accepted[kind] = today
         ACCEPTED.write_text(json.dumps(accepted, indent=1) + "\n")
     now, before = sum(today.values()), sum(accepted[kind].values())
-    print(f"{kind}: {in_all:.0f} calls, {now:.0f} of them beyond its own work")  # noqa: T201
+    print(f"{kind}: {in_all:.0f} calls, {now} of them held here")  # noqa: T201
     more = (Counter(today) - Counter(accepted[kind])).most_common()
-    told = f"{now:.1f} calls for each job, and {before:.1f} are accepted. New or more frequent:"
-    assert now <= before * (1 + MAY_GROW), "\n".join([told, *(f"+{n:.1f} {name}" for name, n in more)])
+    told = f"{now} calls for each job, and {before} are accepted. New or more frequent:"
+    assert now <= before * (1 + MAY_GROW), "\n".join([told, *(f"+{n} {name}" for name, n in more)])
