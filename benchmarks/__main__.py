@@ -55,13 +55,16 @@ def of_startup(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -
 
 def of_drain(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure the contestants that have workers."""
-    return drain.measure(site, [one for one in chosen if one.worker], jobs=given.jobs, rounds=given.rounds)
+    working = [one for one in chosen if one.worker]
+    return drain.measure(site, working, jobs=given.jobs, rounds=given.rounds, paired=given.paired_rounds)
 
 
 def of_enqueue(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure the contestants that enqueue in a way of their own."""
     enqueuing = [one for one in chosen if one.enqueues]
-    return enqueue.measure(site, enqueuing, singly=given.singly, bulk=given.bulk, rounds=given.rounds)
+    return enqueue.measure(
+        site, enqueuing, singly=given.singly, bulk=given.bulk, rounds=given.rounds, paired=given.paired_rounds
+    )
 
 
 def of_pickup(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -76,13 +79,14 @@ def of_request(site: Site, chosen: Sequence[Contestant], given: argparse.Namespa
 
 def of_work(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
-    return floors.measure(site, floors.work(jobs=given.work_jobs), rounds=given.rounds)
+    cases = floors.work(jobs=given.work_jobs)
+    return floors.measure(site, cases, rounds=given.rounds, paired=given.paired_rounds)
 
 
 def of_features(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
     cases = floors.features(empty=given.empty_jobs, limited=given.limited_jobs, links=given.links)
-    return floors.measure(site, cases, rounds=given.rounds)
+    return floors.measure(site, cases, rounds=given.rounds, paired=given.paired_rounds)
 
 
 def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:

@@ -15,6 +15,11 @@ type Result = Mapping[str, Any]
 type Figure = Callable[[Result], float | None]
 
 HEAD = ("client, µs", "server, µs", "statements")
+#: What stands under a table with a spread.
+SPREAD = (
+    "A ratio is the median of the ratios within each round. In brackets is its 95% confidence interval, if "
+    "there were six rounds or more."
+)
 
 
 def processor(result: Result) -> float | None:
@@ -23,13 +28,39 @@ def processor(result: Result) -> float | None:
     return None if client is None or server is None else client + server
 
 
+def speed(result: Result) -> float | None:
+    """Return the rate, by the clock."""
+    return result.get("rate")
+
+
+def lineups[Who](everybody: Sequence[Who], pair: Sequence[Who], rounds: int, paired: int) -> list[list[Who]]:
+    """Return who runs in each round, in order. A ``pair``, if both take part, runs ``paired`` rounds.
+
+    They run next to each other, so that they meet the machine at the same speed. Each goes first in every
+    other round, because a run may pay for what the one before it has left.
+    """
+    pair = pair if all(one in everybody for one in pair) else ()
+    others = [one for one in everybody if one not in pair]
+    return [
+        [*(reversed(pair) if turn % 2 else pair), *(others if turn < rounds else ())]
+        for turn in range(max(rounds, paired) if pair else rounds)
+    ]
+
+
 def typical(results: Sequence[Result], case: str, key: str) -> float | None:
     """Return the median of one number of a case."""
     return median(result.get(key) for result in results if result["case"] == case)
 
 
 def beside(results: Sequence[Result], case: str, other: str, figure: Figure = processor) -> float | None:
-    """Return a case's figure as a multiple of another's: the median of the ratios within each round.
+    """Return a case's figure as a multiple of another's: the median of the ratios within each round."""
+    return median(ratios(results, case, other, figure))
+
+
+def ratios(
+    results: Sequence[Result], case: str, other: str, figure: Figure = processor
+) -> list[float | None]:
+    """Return a case's figure as a multiple of another's, for each round; None where one of them is missing.
 
     The machine's speed changes from round to round, and a ratio of medians would mix rounds.
     """
@@ -41,7 +72,7 @@ def beside(results: Sequence[Result], case: str, other: str, figure: Figure = pr
         }
         for name in (case, other)
     )
-    return median(ratio(value, theirs.get(turn)) for turn, value in mine.items())
+    return [ratio(value, theirs.get(turn)) for turn, value in mine.items()]
 
 
 def cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:

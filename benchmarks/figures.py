@@ -2,14 +2,34 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Iterable, Sequence
+
+#: The chance that the true median lies outside its spread, at most.
+DOUBT = 0.05
 
 
 def median(values: Iterable[float | None]) -> float | None:
     """Return the median of those that were measured; None if none was."""
     known = [value for value in values if value is not None]
     return statistics.median(known) if known else None
+
+
+def spread(values: Iterable[float | None]) -> tuple[float, float] | None:
+    """Return the 95% confidence interval of the median; None for fewer than six values, which give none.
+
+    Each value falls below the true median as a coin falls on heads. So the interval goes by ranks alone, and
+    holds also where rounds have two levels of speed.
+    """
+    known = sorted(value for value in values if value is not None)
+    found, tosses = None, 0
+    for rank, (low, high) in enumerate(zip(known, reversed(known), strict=True)):
+        tosses += math.comb(len(known), rank)
+        if 2 * tosses / 2 ** len(known) > DOUBT:
+            break
+        found = low, high
+    return found
 
 
 def percentile(values: Sequence[float], share: float) -> float:
@@ -38,6 +58,12 @@ def number(value: float | None, unit: str = "", digits: int = 1) -> str:
 def times(value: float | None) -> str:
     """Write a ratio."""
     return "–" if value is None else f"{value:.2f} ×"
+
+
+def times_and_spread(ratios: Sequence[float | None]) -> str:
+    """Write the median of ratios, and its spread if there are enough of them."""
+    found = spread(ratios)
+    return times(median(ratios)) + (f" ({found[0]:.2f} … {found[1]:.2f})" if found else "")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -47,6 +47,11 @@ MEASURES = {
 SIZES = {
     "jobs": (10_000, 1_000, "jobs of a drain; the slow contestants get fewer"),
     "rounds": (3, 1, "rounds, in turn, of which the median counts"),
+    "paired-rounds": (
+        21,
+        1,
+        "rounds of the two that --drain, --enqueue, --work and --features compare closely",
+    ),
     "round-seconds": (15, 3, "seconds for which jobs come in each round of --arrivals"),
     "starts": (11, 3, "plain and limited jobs whose start is followed, for --arrivals"),
     "prunable": (1_000_000, 50_000, "finished jobs beside which others wait, for --arrivals"),
@@ -84,12 +89,12 @@ SIZES = {
 SIZES_OF = {
     "arrivals": ("concurrency", "round-seconds", "starts", "prunable", "rounds"),
     "startup": ("startup-rounds",),
-    "drain": ("concurrency", "jobs", "rounds"),
-    "enqueue": ("singly", "bulk", "rounds"),
+    "drain": ("concurrency", "jobs", "rounds", "paired-rounds"),
+    "enqueue": ("singly", "bulk", "rounds", "paired-rounds"),
     "pickup": ("concurrency", "waits"),
     "request": ("requests",),
-    "work": ("concurrency", "work-jobs", "rounds"),
-    "features": ("concurrency", "empty-jobs", "limited-jobs", "links", "rounds"),
+    "work": ("concurrency", "work-jobs", "rounds", "paired-rounds"),
+    "features": ("concurrency", "empty-jobs", "limited-jobs", "links", "rounds", "paired-rounds"),
     "runners": ("concurrency", "empty-jobs", "runner-jobs", "rounds"),
     "celery": ("tasks", "rounds"),
     "forks": ("fork-tasks", "rounds"),
@@ -115,7 +120,7 @@ def parser() -> argparse.ArgumentParser:
         " The report and the raw results go to build/bench. See benchmarks/README.md.",
     )
     measures = made.add_argument_group("measures")
-    measures.add_argument("--all", action="store_true", help="all of these; about 80 minutes")
+    measures.add_argument("--all", action="store_true", help="all of these; about 90 minutes")
     for name, text in MEASURES.items():
         measures.add_argument(f"--{name}", action="store_true", help=text)
     what = made.add_argument_group("what, and where")

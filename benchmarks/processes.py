@@ -148,6 +148,8 @@ def run(arguments: Sequence[str], environment: Mapping[str, str], *, timeout: fl
 def full(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a child: ours, without what Django or PostgreSQL would read in it."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BACKWAVE_", "PG"))}
+    # Pip has compiled the rivals. Without .pyc files, only our package would be compiled in each process.
+    kept.pop("PYTHONDONTWRITEBYTECODE", None)
     # Python is started with -P: else the folder it is started in would go before all of these.
     source = kept.get(SOURCE, "")
     return {

@@ -83,6 +83,60 @@ def test_a_percentile_of_nothing_is_refused() -> None:
         figures.percentile([], 0.5)
 
 
+@pytest.mark.parametrize(("count", "ranks"), [(0, None), (5, None), (6, (1, 6)), (9, (2, 8)), (21, (6, 16))])
+def test_a_spread_has_the_ranks_of_the_sign_test(count: int, ranks: tuple[int, int] | None) -> None:
+    assert figures.spread([None, *map(float, range(count, 0, -1))]) == ranks
+
+
+def test_a_pair_runs_more_rounds_than_the_others_and_each_of_it_goes_first_in_turn() -> None:
+    assert ["".join(each) for each in costs.lineups("axby", "ab", 2, 4)] == ["abxy", "baxy", "ab", "ba"]
+    assert ["".join(each) for each in costs.lineups("axb", "ab", 2, 1)] == ["abx", "bax"]
+    assert ["".join(each) for each in costs.lineups("xa", "ab", 2, 4)] == ["xa", "xa"]
+
+
+def test_the_drain_is_told_beside_pgqueuers_within_rounds_and_with_its_spread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    order: list[tuple[str, int]] = []
+
+    def attempt(_: Site, who: contestants.Contestant, processes: int, jobs: int) -> dict[str, object]:
+        turn = order.count((who.name, processes))
+        order.append((who.name, processes))
+        share = processes + turn / 10 if who is contestants.BACKWAVE else 1
+        return drained(who.name, processes, share * (100, 900, 300)[turn % 3])
+
+    monkeypatch.setattr(drain, "attempt", attempt)
+    chosen = contestants.chosen(["django_backwave", "oban", "pgqueuer"])
+    text = drain.section(drain.measure(cast("Site", None), chosen, jobs=1, rounds=1, paired=7))
+
+    assert order[:4] == [("django_backwave", 1), ("pgqueuer", 1), ("oban", 1), ("django_backwave", 2)]
+    assert order.count(("oban", 1)) == 1
+    assert "of pgqueuer's rate | 1.30 × (1.00 … 1.60) | 2.30 × (2.00 … 2.60) |" in text
+
+
+def test_only_single_enqueues_have_more_rounds_and_a_spread(monkeypatch: pytest.MonkeyPatch) -> None:
+    def attempt(_: Site, who: contestants.Contestant, way: str, *__: object) -> dict[str, object]:
+        return {"contestant": who.name, "way": way, "rate": 100 if who is enqueue.RIVAL else len(way) * 9}
+
+    monkeypatch.setattr(enqueue, "attempt", attempt)
+    chosen = [contestants.BACKWAVE, enqueue.RIVAL]
+    results = enqueue.measure(cast("Site", None), chosen, singly=1, bulk=1, rounds=1, paired=6)
+
+    assert [result["way"] for result in results] == [enqueue.ONE] * 12 + [enqueue.BULK] * 2
+    assert "of django-tasks-db's rate | 0.90 × (0.90 … 0.90) |" in enqueue.section(results)
+
+
+def test_a_case_is_paired_with_its_floor(monkeypatch: pytest.MonkeyPatch) -> None:
+    def attempt(_: Site, case: floors.Case, *, counted: bool) -> dict[str, float]:
+        return {"rate": 1 if case.floor else 2, "client": 3 if case.floor else 0, "server": 1}
+
+    monkeypatch.setattr(floors, "attempt", attempt)
+    for cases in (floors.work(jobs=1), floors.features(empty=1, limited=1, links=1)):
+        text = floors.section(floors.measure(cast("Site", None), cases, rounds=1, paired=6))
+
+        assert text.count("| 0.25 × (0.25 … 0.25) | 0.50 × (0.50 … 0.50) |") == 1
+
+
 def test_a_table_aligns_all_but_the_first_column() -> None:
     assert figures.table(("a", "b"), [("x", "1")]) == "| a | b |\n| --- | ---: |\n| x | 1 |"
 

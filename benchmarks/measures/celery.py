@@ -46,7 +46,7 @@ def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int
 
 def beside(results: Sequence[costs.Result], case: str) -> float | None:
     """Return our rate as a multiple of a case's."""
-    return costs.beside(results, OURS, case, lambda result: result.get("rate"))
+    return costs.beside(results, OURS, case, costs.speed)
 
 
 def section(results: Sequence[costs.Result]) -> str:

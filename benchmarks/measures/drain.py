@@ -8,6 +8,9 @@ end.
 
 Over the same span it takes the processor time of the workers with their children, and of all processes of
 the database server if that runs on this machine. A broker's is not taken.
+
+A run lasts about a second, and the machine's speed changes from one second to the next. So django_backwave
+and pgqueuer, which are close, run next to each other for many more rounds than the others.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from benchmarks import cpu
-from benchmarks.contestants import Contestant
+from benchmarks import costs, cpu
+from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
 from benchmarks.environment import briefly, say
-from benchmarks.figures import median, number, rate, ratio, table, times
+from benchmarks.figures import median, number, rate, ratio, table, times, times_and_spread
 from benchmarks.processes import Workers
 from benchmarks.site import LOOK, Place, Site, wait_at_gate, wait_for
 from benchmarks.stamps import Stamps
@@ -31,6 +34,7 @@ PATIENCE = 300.0
 #: Seconds for the record of the last jobs, after the last handler has run.
 SETTLE = 30.0
 LIMIT = "raw-psycopg"
+RIVAL = BY_NAME["pgqueuer"]
 #: In the environment of a worker that is meant to log each job.
 DEFAULT_LOG = "BENCH_DEFAULT_LOG"
 
@@ -52,14 +56,16 @@ class Drain:
     statements: float | None  # for each job, if they were counted
 
 
-def measure(site: Site, contestants: Sequence[Contestant], *, jobs: int, rounds: int) -> list[dict[str, Any]]:
-    """Drain with one and with two workers, each contestant in turn, so many rounds."""
+def measure(
+    site: Site, contestants: Sequence[Contestant], *, jobs: int, rounds: int, paired: int
+) -> list[dict[str, Any]]:
+    """Drain with one and with two workers, each contestant in turn. ``paired``: the close two's rounds."""
     results = []
-    for turn in range(rounds):
-        for contestant in contestants:
-            for processes in (1, 2):
+    for turn, lineup in enumerate(costs.lineups(contestants, (BACKWAVE, RIVAL), rounds, paired)):
+        for processes in (1, 2):
+            for contestant in lineup:
                 result = attempt(site, contestant, processes, jobs)
-                results.append(result)
+                results.append({**result, "round": turn})
                 told = result.get("error", f"{result.get('rate', 0):,.0f} jobs/s")
                 say(f"  round {turn + 1}: {contestant.name}, {processes} process(es): {told}")
     return results
@@ -84,14 +90,18 @@ def run(site: Site, contestant: Contestant, processes: int, jobs: int, *, counte
         stamps = place.stamps(jobs)
         place.client("fill", jobs)
         place.settle_down()
-        with place.workers(processes) as running:
+        # Connect before the clock starts: a new connection takes a fiftieth of a fast run.
+        with (
+            place.any_cursor() if contestant.unfinished else nullcontext() as cursor,
+            place.workers(processes) as running,
+        ):
             gather(site, place, stamps, running, processes)
             before = spent(place, running)
             begin = stamps.open()
             if not wait_for(stamps.all_ran, PATIENCE, running):
                 raise TimeoutError(f"{stamps.done()} of {jobs} jobs ran in {PATIENCE} s.\n{running.tail()}")
             last = stamps.last()
-            end = settled(place) if contestant.unfinished else last
+            end = settled(place, cursor) if contestant.unfinished else last
             if DEFAULT_LOG in place.environment:
                 end = logged(place, running, jobs)
             client, server, statements = (
@@ -145,16 +155,15 @@ def note_chatter(site: Site, place: Place, jobs: int) -> None:
         site.note(f"{place.contestant.name} logs each job, which slows it down")
 
 
-def settled(place: Place) -> int:
+def settled(place: Place, cursor: Any) -> int:
     """Wait until the contestant's table has recorded all jobs; return the instant in nanoseconds."""
     deadline = time.monotonic() + SETTLE
-    with place.any_cursor() as cursor:
-        while time.monotonic() < deadline:
-            cursor.execute(place.contestant.unfinished)
-            [(unfinished,)] = cursor.fetchall()
-            if not unfinished:
-                return time.monotonic_ns()
-            time.sleep(LOOK)
+    while time.monotonic() < deadline:
+        cursor.execute(place.contestant.unfinished)
+        [(unfinished,)] = cursor.fetchall()
+        if not unfinished:
+            return time.monotonic_ns()
+        time.sleep(LOOK)
     raise TimeoutError(f"Jobs whose handlers have run were not recorded as done within {SETTLE} s.")
 
 
@@ -172,6 +181,14 @@ def medians(results: Sequence[dict[str, Any]], key: str = "rate") -> dict[tuple[
         if key in result:
             groups.setdefault((result["contestant"], result["processes"]), []).append(result[key])
     return {group: median(values) for group, values in groups.items()}
+
+
+def beside_rival(results: Sequence[dict[str, Any]], processes: int) -> list[float | None]:
+    """Return our rate as a multiple of pgqueuer's, for each round."""
+    runs = [
+        {**result, "case": result["contestant"]} for result in results if result["processes"] == processes
+    ]
+    return costs.ratios(runs, BACKWAVE.name, RIVAL.name, costs.speed)
 
 
 def section(results: Sequence[dict[str, Any]]) -> str:
@@ -201,4 +218,8 @@ def section(results: Sequence[dict[str, Any]]) -> str:
         "jobs",  # the slow ones have fewer than the sizes say
         *("worker, µs a job", "server, µs a job"),  # with one process
     )
-    return table(head, rows)
+    shares = [beside_rival(results, processes) for processes in (1, 2)]
+    if not any(map(any, shares)):
+        return table(head, rows)
+    row = (f"{BACKWAVE.name}, of {RIVAL.name}'s rate", *map(times_and_spread, shares))
+    return "\n\n".join((table(head, rows), table(("ratio", *head[1:3]), [row]), costs.SPREAD))

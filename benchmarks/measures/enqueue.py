@@ -3,6 +3,8 @@
 Each figure is of one client process and one connection, on an empty table. The clock starts after 50 jobs
 that are not counted, for the one by one; the bulk is the first call of its process, as it would be in a
 script.
+
+One by one, django_backwave and django-tasks-db are close, so they run next to each other for more rounds.
 """
 
 from __future__ import annotations
@@ -10,24 +12,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from benchmarks.contestants import Contestant
+from benchmarks import costs
+from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
 from benchmarks.environment import briefly, say
-from benchmarks.figures import median, rate, table
+from benchmarks.figures import median, rate, table, times_and_spread
 from benchmarks.site import Site
 
 ONE, BULK = "one by one", "bulk"
+RIVAL = BY_NAME["django-tasks-db"]
 
 
 def measure(
-    site: Site, contestants: Sequence[Contestant], *, singly: int, bulk: int, rounds: int
+    site: Site, contestants: Sequence[Contestant], *, singly: int, bulk: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
-    """Enqueue in both ways, each contestant in turn, so many rounds."""
+    """Enqueue in both ways, each contestant in turn. ``paired``: the rounds of the close two, one by one."""
     results = []
-    for turn in range(rounds):
-        for contestant in contestants:
-            for way, action, jobs in ((ONE, "timed", singly), (BULK, "bulk", bulk)):
+    for way, action, jobs, pair in ((ONE, "timed", singly, (BACKWAVE, RIVAL)), (BULK, "bulk", bulk, ())):
+        for turn, lineup in enumerate(costs.lineups(contestants, pair, rounds, paired)):
+            for contestant in lineup:
                 result = attempt(site, contestant, way, action, jobs)
-                results.append(result)
+                results.append({**result, "round": turn})
                 say(f"  round {turn + 1}: {contestant.name}, {way}: {rate(result['rate'])} jobs/s")
     return results
 
@@ -61,4 +65,10 @@ def section(results: Sequence[dict[str, Any]]) -> str:
     found = medians(results)
     names = dict.fromkeys(result["contestant"] for result in results)
     rows = [(name, rate(found.get((name, ONE))), rate(found.get((name, BULK)))) for name in names]
-    return table(("contestant", "one by one, jobs/s", "bulk, jobs/s"), rows)
+    rates = table(("contestant", "one by one, jobs/s", "bulk, jobs/s"), rows)
+    runs = [{**result, "case": result["contestant"]} for result in results if result["way"] == ONE]
+    shares = costs.ratios(runs, BACKWAVE.name, RIVAL.name, costs.speed)
+    if not any(shares):
+        return rates
+    row = (f"{BACKWAVE.name}, of {RIVAL.name}'s rate", times_and_spread(shares))
+    return "\n\n".join((rates, table(("ratio", ONE), [row]), costs.SPREAD))

@@ -3,6 +3,7 @@
 Each is a drain, timed as `--drain` says. Over the same span the processor time is taken of the worker and of
 all processes of the database server. The cases take turns, and a ratio is the median of the rounds' ratios.
 It is the floor's cost over the case's: 1 is as cheap as the floor, and more is better.
+The plain job and the default log each run next to their floor, for many more rounds than the other cases.
 
 The proxy that counts statements would be in the times. So each case runs once more for it, after the rounds.
 The count has all that the worker sends on any connection, BEGIN and COMMIT too.
@@ -20,7 +21,7 @@ from typing import Any
 from benchmarks import costs
 from benchmarks.contestants import WORKLOADS, Contestant, Service
 from benchmarks.environment import briefly, say
-from benchmarks.figures import rate, table, times
+from benchmarks.figures import rate, table, times_and_spread
 from benchmarks.measures import drain
 from benchmarks.site import Site
 
@@ -84,11 +85,11 @@ def mariadb(*, empty: int, jobs: int) -> list[Case]:
     ]
 
 
-def measure(site: Site, cases: Sequence[Case], *, rounds: int) -> list[dict[str, Any]]:
-    """Time the cases in turn, so many rounds; then count their statements."""
+def measure(site: Site, cases: Sequence[Case], *, rounds: int, paired: int = 0) -> list[dict[str, Any]]:
+    """Time the cases in turn, then count their statements. ``paired``: the rounds of the first two cases."""
     results = []
-    for turn in range(rounds):
-        for case in cases:
+    for turn, lineup in enumerate(costs.lineups(cases, cases[:2] if paired else (), rounds, paired)):
+        for case in lineup:
             found = attempt(site, case, counted=False)
             results.append({"case": case.name, "floor": case.floor, "round": turn, **found})
             say(f"  round {turn + 1}: {case.name}: {rate(found.get('rate'))} jobs/s")
@@ -122,10 +123,10 @@ def section(results: Sequence[costs.Result]) -> str:
             rate(costs.typical(results, case, "rate")),
             *costs.cells(results, case),
             floor or "–",
-            times(share(results, case)),
-            times(costs.beside(results, case, floor, lambda result: result.get("rate")) if floor else None),
+            times_and_spread(costs.ratios(results, floor, case) if floor else []),
+            times_and_spread(costs.ratios(results, case, floor, costs.speed) if floor else []),
         )
         for case, floor in {result["case"]: result["floor"] for result in results}.items()
     ]
     head = ("one worker", "jobs/s", *costs.HEAD, "floor", "of its speed, by processor time", "by the clock")
-    return table(head, rows) if rows else ""
+    return f"{table(head, rows)}\n\n{costs.SPREAD}" if rows else ""
