@@ -72,8 +72,8 @@ LATER = timedelta(days=2)
 @pytest.fixture(autouse=True)
 def _quick_doctor(monkeypatch):
     """Its looks at migrations and indexes would take half of the time."""
-    for check in ("check_migrations", "check_schema"):
-        monkeypatch.setattr(f"django_backwave.monitoring.doctor_checks.schema.{check}", lambda **_: ())
+    monkeypatch.setattr("django_backwave.monitoring.doctor_checks.schema.check_migrations", lambda **_: ())
+    monkeypatch.setattr("django_backwave.monitoring.doctor_checks.schema.check_schema", lambda **_: ())
 
 
 class Scene:

@@ -36,16 +36,16 @@ def flag_nobody(ids, latches, *, using, real=shut._flag_some):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("latch", "unblock.free", free_all),
-        ("latch", "shut.for_requeued", lambda *_, **__: None),
-        ("latch", "shut.call_back", lambda *_, **__: None),
-        ("liveness", "shut._flag_some", flag_nobody),
-        ("liveness", "sweep._flag", lambda *_: None),
-        ("cancel", "unblock.opens", lambda *_: False),
+        ("latch", "django_backwave.store.latches.unblock.free", free_all),
+        ("latch", "django_backwave.store.latches.shut.for_requeued", lambda *_, **__: None),
+        ("latch", "django_backwave.store.latches.shut.call_back", lambda *_, **__: None),
+        ("liveness", "django_backwave.store.latches.shut._flag_some", flag_nobody),
+        ("liveness", "django_backwave.store.latches.sweep._flag", lambda *_: None),
+        ("cancel", "django_backwave.store.latches.unblock.opens", lambda *_: False),
     ],
 )
 def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
-    monkeypatch.setattr(f"django_backwave.store.latches.{target}", broken)
+    monkeypatch.setattr(target, broken)
     violations = (run(Plan(seed, database.name, graphs=True), database).violation for seed in range(60))
 
     assert next(filter(None, violations)).oracle == oracle

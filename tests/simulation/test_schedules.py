@@ -32,13 +32,13 @@ def making_up(row, rule, at, real=Row.restarted):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("occurrence", "store.enqueue._with_job", forgetful),
-        ("punctual", "decide.LATE", timedelta(0)),
-        ("early", "decide.Row.restarted", making_up),
+        ("occurrence", "django_backwave.features.schedules.store.enqueue._with_job", forgetful),
+        ("punctual", "django_backwave.features.schedules.decide.LATE", timedelta(0)),
+        ("early", "django_backwave.features.schedules.decide.Row.restarted", making_up),
     ],
 )
 def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
-    monkeypatch.setattr(f"django_backwave.features.schedules.{target}", broken)
+    monkeypatch.setattr(target, broken)
     violations = (run(Plan(seed, database.name), database).violation for seed in range(40))
 
     assert any(each and each.oracle == oracle for each in violations)

@@ -81,30 +81,55 @@ def a_second_short(now, until):
 SABOTAGES = {
     "a mark without a fence": (
         "mark",
-        "store.marks.fence",
+        "django_backwave.store.marks.fence",
         SimpleNamespace(guard_of_one=lambda _: "j.id = %(id)s"),
         6,
     ),
-    "a mark after the lease": ("mark", "store.marks.fence", SimpleNamespace(guard_of_one=without_expiry), 9),
-    "marks are not read": ("done", "features.steps.store.marks.load", lambda *_, **__: [], 0),
-    "a requeue opens all steps": ("done", "features.steps.store.marks.reopen_failed", reopen_all, 11),
+    "a mark after the lease": (
+        "mark",
+        "django_backwave.store.marks.fence",
+        SimpleNamespace(guard_of_one=without_expiry),
+        9,
+    ),
+    "marks are not read": ("done", "django_backwave.features.steps.store.marks.load", lambda *_, **__: [], 0),
+    "a requeue opens all steps": (
+        "done",
+        "django_backwave.features.steps.store.marks.reopen_failed",
+        reopen_all,
+        11,
+    ),
     "a write commits without its mark": (
         "step-write",
-        "features.steps.marks.stepping",
+        "django_backwave.features.steps.marks.stepping",
         commits_anyway,
         6,
     ),
-    "an event stays": ("event", "features.steps.store.events.remove", lambda *_, **__: None, 0),
-    "an event goes before its mark": ("event", "features.steps.store.events.oldest", taken_at_once, 0),
-    "the newest event first": ("event", "features.steps.store.events.of", newest_first, 0),
-    "an event is overlooked": ("event", "features.steps.store.events.oldest", lambda *_, **__: None, 0),
+    "an event stays": (
+        "event",
+        "django_backwave.features.steps.store.events.remove",
+        lambda *_, **__: None,
+        0,
+    ),
+    "an event goes before its mark": (
+        "event",
+        "django_backwave.features.steps.store.events.oldest",
+        taken_at_once,
+        0,
+    ),
+    "the newest event first": ("event", "django_backwave.features.steps.store.events.of", newest_first, 0),
+    "an event is overlooked": (
+        "event",
+        "django_backwave.features.steps.store.events.oldest",
+        lambda *_, **__: None,
+        0,
+    ),
     "no sweep of events": (
         "asleep",
-        "features.steps.store.events.Sweeper.sweep",
+        "django_backwave.features.steps.store.events.Sweeper.sweep",
         lambda *_, **__: (False, False),
         1,
     ),
-    "a wait is short": ("early", "features.steps.waits.seconds_between", a_second_short, 0),
+    "a wait is short": ("early", "django_backwave.features.steps.waits.seconds_between", a_second_short, 0),
 }
 
 
@@ -112,7 +137,7 @@ SABOTAGES = {
 @pytest.mark.only_on("postgres")  # on SQLite a lease can't end within an atomic step
 @pytest.mark.parametrize(("oracle", "target", "broken", "first"), SABOTAGES.values(), ids=SABOTAGES)
 def test_an_oracle_notices(database, monkeypatch, request, oracle, target, broken, first):
-    monkeypatch.setattr(f"django_backwave.{target}", broken)
+    monkeypatch.setattr(target, broken)
     for cached in (marks._put_sql, add_ons.of):
         cached.cache_clear()
         request.addfinalizer(cached.cache_clear)

@@ -607,10 +607,16 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
     assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
 
 
-@pytest.mark.parametrize(("bound", "value", "done"), [("MOST_STEPS", 5, 5), ("MOST_BYTES", 25, 3)])
+@pytest.mark.parametrize(
+    ("bound", "value", "done"),
+    [
+        ("django_backwave.features.steps.run.MOST_STEPS", 5, 5),
+        ("django_backwave.features.steps.run.MOST_BYTES", 25, 3),
+    ],
+)
 def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):
     assert (bounds.MOST_STEPS, bounds.MOST_BYTES) == (1000, 4 * 2**20)
-    monkeypatch.setattr(f"django_backwave.features.steps.run.{bound}", value)
+    monkeypatch.setattr(bound, value)
 
     scene.start(lambda context: [context.step(f"mail:{n}", scene.does("mail", "x" * 8)) for n in range(9)])
 
