@@ -70,4 +70,5 @@ def test_the_calls_for_each_job_have_not_grown(kind, tmp_path):
     print(f"{kind}: {in_all:.0f} calls, {now} of them held here")  # noqa: T201
     more = (Counter(today) - Counter(accepted[kind])).most_common()
     told = f"{now} calls for each job, and {before} are accepted. New or more frequent:"
-    assert now <= before * (1 + MAY_GROW), "\n".join([told, *(f"+{n} {name}" for name, n in more)])
+    remedy = "Do less for each job. If the calls are worth it, run this test with BACKWAVE_TEST_RECORD=1."
+    assert now <= before * (1 + MAY_GROW), "\n".join([told, *(f"+{n} {name}" for name, n in more), remedy])

@@ -128,5 +128,6 @@ def test_an_idle_minute_takes_no_more_statements_than_it_did(monkeypatch, tasks)
         for name, count in found.items()
         if count > USUAL.get(name, 0)
     ]
-    assert total <= usual * MARGIN, "\n".join([f"{total:g} statements a minute, not {usual:g}:", *changes])
+    told = [f"{total:g} statements a minute, not {usual:g}:", *changes, "Send fewer, or add these to USUAL."]
+    assert total <= usual * MARGIN, "\n".join(told)
     assert total >= usual / MARGIN, f"Only {total:g} statements a minute. If all is well, USUAL is {found}."
