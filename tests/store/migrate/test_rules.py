@@ -19,6 +19,7 @@ RELEASES = {
     "0.2.0": "0016_bridge",
     "0.3.0": "0024_steps",
     "0.4.0": "0031_enqueue_permission",
+    "0.5.0": "0031_enqueue_permission",
 }
 
 CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
