@@ -1,4 +1,4 @@
-"""Background jobs in the application's own database. docs/architecture.md is the map of this package.
+"""Background jobs in the application's own database. docs/contributing/architecture.md maps this package.
 
 Beside it there are ``operations``, ``schedules``, ``amqp``, ``exceptions``, ``signals`` and ``testing``.
 

@@ -368,7 +368,7 @@ def test_no_exception_outlives_its_reason(file: str) -> None:
 
 
 def test_the_map_names_only_files_and_functions_that_exist() -> None:
-    page = (PACKAGE.parent / "docs" / "architecture.md").read_text()
+    page = (PACKAGE.parent / "docs" / "contributing" / "architecture.md").read_text()
     paths = re.findall(r"`([\w/]+(?:\.py|/))[`:]", page)
     names = re.findall(r"`([\w/]+\.py): ([\w.]+)(?:\(\))?`", page)
 

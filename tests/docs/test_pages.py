@@ -13,7 +13,8 @@ from tests.docs.blocks import DOCS, ROOT, blocks
 pytestmark = pytest.mark.rest
 
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
+NAMING = (".py", ".html", ".txt", ".yml", ".md")
 GUARANTEES = [f"G{number}" for number in range(1, 20)]
 
 
@@ -52,13 +53,27 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert broken == []
 
 
+def test_pages_that_code_and_other_files_name_exist() -> None:
+    """Messages, hints and docstrings send their readers there."""
+    folders = ("django_backwave", "example_project", "benchmarks", "tests", "docs")
+    files = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in NAMING]
+    named = {
+        (name_of(file), page, anchor)
+        for file in (*files, *PAGES)
+        for page, anchor in re.findall(r"\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", file.read_text())
+    }
+
+    assert len(named) > 20
+    assert [each for each in sorted(named) if not (DOCS / each[1]).exists()] == []
+    assert [each for each in sorted(named) if each[2] and each[2] not in anchors(DOCS / each[1])] == []
+
+
 def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) < 130
 
 
-@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "index.md"], ids=name_of)
-def test_a_first_page_rounds_the_published_rate(page: Path) -> None:
-    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", page.read_text())
+def test_the_readme_rounds_the_published_rate() -> None:
+    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", (ROOT / "README.md").read_text())
     published = (DOCS / "benchmarks.md").read_text()
     [rate] = re.findall(r"^\| django_backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
 

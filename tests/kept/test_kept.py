@@ -45,8 +45,8 @@ def test_a_documented_path_stays(module: str) -> None:
 
 
 def test_documents_import_no_other_path() -> None:
-    """The map is for those who change the package, and promises no path."""
-    pages = {ROOT / "README.md", *(ROOT / "docs").glob("*.md")} - {ROOT / "docs" / "architecture.md"}
+    """The pages in docs/contributing are for those who change the package, and promise no path."""
+    pages = {ROOT / "README.md", *(ROOT / "docs").glob("*.md")}
     shown = {module for page in pages for module, _ in IMPORT.findall(page.read_text())}
 
     assert shown <= KNOWN["paths"].keys()
