@@ -50,11 +50,14 @@ def publish(
         headers: A dict of JSON values.
         content_type: The body's media type. Default: "application/json".
         content_encoding: "gzip" or "deflate" compresses JSON or text. For bytes it only describes them.
+            kombu looks for the charset here, as in "latin-1". To compress for kombu, give "deflate" and the
+            header "compression" with the value "application/x-gzip".
         correlation_id: Ties a reply to its request: a string, a whole number or a UUID.
         reply_to: The broker queue for a reply.
         priority: From 0 to 255, for broker queues with priorities.
         expiration: How long it may wait in a broker queue: seconds or a timedelta. Default: no limit.
-        mandatory: Whether sending fails if the message reaches no broker queue. Default: True.
+        mandatory: Whether sending fails if the message reaches no broker queue. Default: True. A
+            delayed-message exchange needs False, because it reports each message as unrouted but keeps it.
 
     Example:
         >>> from django.db import transaction

@@ -88,7 +88,10 @@ class _Survey(Connection):
         self._pika.channel(on_open_callback=ask).add_on_close_callback(closed)
 
     def _ask_if_stream(self, queue: str, depth: Depth) -> None:
-        """AMQP doesn't tell a broker queue's type. But only a stream takes a consumer with an offset."""
+        """AMQP doesn't tell a broker queue's type. But only a stream takes a consumer with an offset.
+
+        For any other type, RabbitMQ logs a harmless error about ``x-stream-offset``.
+        """
 
         def ask(_: object) -> None:
             channel.basic_consume(
