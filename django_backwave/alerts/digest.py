@@ -19,7 +19,11 @@ _OF_A_NAME = {"given-up", "failing", "unserved-name", "unroutable", "no-progress
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """One line of a digest. ``key`` stays the same until it is resolved."""
+    """One line of a digest. ``key`` stays the same until it is resolved.
+
+    It is "new" again if it has more dead letters. ``rule`` names a rule of ``monitoring/rules.py``, or is
+    "database-away". ``count``: the jobs of "given-up" and "held", or the attempts of "failing".
+    """
 
     key: str
     state: Literal["new", "open", "resolved"]

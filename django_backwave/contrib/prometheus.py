@@ -107,7 +107,10 @@ class BackWaveCollector(Collector):
         return {} if figures.absent else (found or {}) | {("up", ""): found is not None}
 
     def _never_falling(self, figures: Figures) -> dict[Series, float]:
-        """Hold totals that a failover has set back: Prometheus would take them for a restart from 0."""
+        """Hold totals that a failover has set back: Prometheus would take them for a restart from 0.
+
+        So whoever resets the counters by deleting the rows of ``Tally`` must also restart the web processes.
+        """
         totals = {}
         for series, [value] in summed((series, [value]) for series, value in _totals(figures)).items():
             with self._lock:

@@ -2,7 +2,10 @@
 
 It works with 2.x and 3.x of the SDK. The event is made after the write and not in the hook, which can't know
 whether a failure is the last one, and doesn't see an ignored time-out or a crash. Only a runner makes
-its event before the write, because the exception can't leave its process.
+its event before the write, because the exception can't leave its process. So an event is lost if the worker
+is killed right after the write.
+
+Without these hooks, 2.x makes an event of each ERROR line, several for one job, and 3.x by default none.
 """
 
 import logging

@@ -125,7 +125,7 @@ def requeue(
 ) -> dict[UUID, RequeueResult]:
     """Let dead-lettered, quarantined and cancelled jobs run again; return what that did to each.
 
-    A job is due now, unless it has never started and its due time is still to come.
+    A job is due now, unless it has never started and its due time is still to come. Its expiry is removed.
     The jobs that were cancelled only because of them wait for them again, and are in the answer too.
 
     Args:
@@ -155,7 +155,7 @@ def discard(
 ) -> dict[UUID, DiscardResult]:
     """Close dead-lettered and quarantined jobs without running them; return what that did to each.
 
-    They become CANCELLED.
+    They become CANCELLED. No signal is sent, and no reaction is enqueued.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
@@ -181,7 +181,8 @@ def run_again(
     """Enqueue the work of jobs with keys as new generations; return what that did for each.
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
-    A copy keeps the job's parents, and a ``run_after`` that is still to come.
+    A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
+    steps. The key's window starts again, and ``task_enqueued`` is not sent.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
@@ -204,6 +205,8 @@ def reschedule(
     job_ids: Iterable[UUID | str], due_at: datetime, *, actor: str = "", using: str | None = None
 ) -> dict[UUID, RescheduleResult]:
     """Set the due time of jobs that wait to run; return the result for each one that exists.
+
+    A job keeps its expiry, even if that comes before the new time, and still waits for its parents.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.

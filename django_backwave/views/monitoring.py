@@ -62,7 +62,7 @@ def health(request: HttpRequest) -> HttpResponse:
     """Answer 200 or 503. Strangers get no reasons and no thresholds, which would reveal the numbers."""
     given = {name.strip().lower().replace("-", "_"): value for name, value in request.GET.items()}
     form, trusted = _Limits(given), _is_trusted(request)
-    # A misspelt threshold must not pass for health.
+    # A misspelt threshold must not pass for health. "_" only gets a request past an HTTP cache.
     if unknown := sorted(given.keys() - form.fields.keys() - {"_"}):
         return _plain(400, f"There is no parameter {shown(unknown[0])}. Use {', '.join(form.fields)}.")
     if given.keys() & form.fields.keys() and not trusted:

@@ -158,18 +158,21 @@ def shard_away(shop, request):
 
 #: By their rows in docs/alerts.md: what happens, its rule, and a part of the digest's text.
 INCIDENTS = {
+    "A job fails for good": (dead_parent, "given-up", "GiveUp. Jobs that wait because of it: 1."),
     "All workers are dead": (all_dead, "no-worker", "No worker is alive"),
     "No worker serves a queue": (unserved, "unserved", "serves the queue newsletter"),
+    "All slots are blocked": (slots_blocked, "late", "(week.order) has run longest"),
+    "Jobs come faster than workers do them": (outgrown, "late", "The queue newsletter is late"),
     "A handler hangs, and no job waits for it": (hung, "no-progress", "(week.upload)"),
     "A handler hangs, and jobs wait for its limit": (hung_under_a_limit, "behind-limit", "limit week.upload"),
-    "All slots are blocked": (slots_blocked, "late", "(week.order) has run longest"),
-    "A job fails for good": (dead_parent, "given-up", "GiveUp. Jobs that wait because of it: 1."),
-    "Jobs come faster than workers do them": (outgrown, "late", "The queue newsletter is late"),
     "A schedule's job hangs": (blocked_schedule, "schedule-blocked", "The schedule often"),
     "A pause is forgotten": (forgotten_pause, "paused", "The queue sync has been paused"),
     "RabbitMQ is away": (rabbitmq_away, "unsent", "RabbitMQ"),
     "A shard is away": (shard_away, "database-away", "Database other"),
 }
+
+#: The minutes of those that have no row, because few projects can meet them.
+UNLISTED = {"RabbitMQ is away": 5, "A shard is away": 2}
 
 
 def promised():
@@ -183,7 +186,7 @@ def test_an_incident_sends_one_digest_and_one_all_clear(shop, name, request):
     def business():
         jobs.order.enqueue(), jobs.mail.enqueue()
 
-    (incident, rule, text), within = INCIDENTS[name], promised()[name]
+    (incident, rule, text), within = INCIDENTS[name], (promised() | UNLISTED)[name]
     shop.live(2, each_step=business)
     with incident(shop, request):
         began, quiet = shop.minute, max(0, within - 6)
@@ -202,4 +205,4 @@ def test_an_incident_sends_one_digest_and_one_all_clear(shop, name, request):
 
 
 def test_the_docs_list_these_incidents():
-    assert list(promised()) == list(INCIDENTS)
+    assert [*promised(), *UNLISTED] == list(INCIDENTS)
