@@ -4,6 +4,9 @@ A TestCase wraps each test in a transaction, but a worker's handler starts outsi
 survive a later failure, an error affects only one statement, and its outermost ``atomic()`` can be durable
 and runs callbacks. One savepoint around the handler would get most of this wrong. So the connection pretends
 to be in autocommit mode, and uses savepoints for transactions.
+
+Two differences remain. ``close()`` does nothing. And on SQLite, a foreign key that is violated outside
+``atomic()`` is reported only at the end of the test.
 """
 
 import re

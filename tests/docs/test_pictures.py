@@ -39,7 +39,7 @@ def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
     assert moves_in(diagram_of("lifecycle")) == legal
 
 
-@pytest.mark.parametrize("page", ["fence", "lifecycle", "steps"])
+@pytest.mark.parametrize("page", ["fence", "lifecycle", "workflows"])
 def test_a_diagram_has_a_title_and_a_description(page: str) -> None:
     diagram = diagram_of(page)
 

@@ -16,7 +16,7 @@ from tests.docs.blocks import DOCS, blocks
 
 
 def example(text):
-    [code] = (block.code for block in blocks(DOCS / "steps.md") if text in block.code)
+    [code] = (block.code for block in blocks(DOCS / "workflows.md") if text in block.code)
     return code
 
 

@@ -46,10 +46,10 @@ class Condition(StrEnum):
     RETIRED = "not in this code"
     UNSEEN = "seen by no worker"
     PAUSED = "paused"
-    FAILING = "failing"
+    FAILING = "failing"  # the job can't be enqueued; workers log the error and keep trying
     UNKNOWN_JOB = "no worker knows this job"
-    LATE = "late"
-    BLOCKED = "blocked"
+    LATE = "late"  # an occurrence has waited a minute for a worker to enqueue its job
+    BLOCKED = "blocked"  # has skipped occurrences for over a minute, because its last job is unfinished
     DISPUTED = "workers disagree"
     GIVEN_UP = "last job given up"
     ON_TIME = "on time"

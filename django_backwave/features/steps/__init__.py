@@ -1,4 +1,4 @@
-"""Steps: a handler goes on where it stopped, sleeps, and waits for events (G19). docs/steps.md is the manual.
+"""Steps: a handler goes on where it stopped, sleeps, and waits for events (G19). See docs/workflows.md.
 
 - ``run.py`` implements ``context.step()``, ``sleep()`` and ``receive()`` for one attempt. It replays what is
   done, and leaves the rest to ``functions.py`` and ``waits.py``; ``course.py`` has what the three share.
