@@ -3,6 +3,8 @@
 Some instants record when a row was written. If one lies in the future, the clock has gone back since. The row
 is then treated as written now, and the end of its wait moves back with it. Now is later than the real write,
 so no wait becomes shorter than it should be. An instant that may be the user's own choice is never moved.
+That leaves ``run_after``, ``expires``, the end of a step's sleep or wait, and the due time of a job that was
+replaced, requeued, rescheduled or woken meanwhile. The ends of jobs stay too, so those are pruned later.
 
 ``store/keys.py`` corrects a key at its next enqueue, because no index finds such keys.
 """

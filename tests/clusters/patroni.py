@@ -11,7 +11,7 @@ import psycopg
 from tests.clusters.cluster import NODES, Cluster
 from tests.clusters.machines import new_port, program
 
-#: What `docs/scaling.md` shows.
+#: What `docs/databases.md` shows.
 FAILOVER = {"synchronous_mode": True, "ttl": 20, "loop_wait": 2, "retry_timeout": 8}
 OPTIONS = {"target_session_attrs": "read-write", "connect_timeout": 5}
 

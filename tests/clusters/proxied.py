@@ -14,7 +14,7 @@ from tests.clusters.cluster import NODES, Cluster
 from tests.clusters.machines import Machine, new_port, program
 from tests.databases import parse_url
 
-#: What `docs/scaling.md` shows, but for the addresses. A node without a quorum refuses to read a table.
+#: What `docs/databases.md` shows, but for the addresses. A node without a quorum refuses to read a table.
 CHECK = """#!/bin/sh
 [ "$(mariadb --defaults-file={login} -h "$HAPROXY_SERVER_ADDR" -P "$HAPROXY_SERVER_PORT" \\
     -Nse 'SELECT @@read_only FROM mysql.user LIMIT 1')" = 0 ]

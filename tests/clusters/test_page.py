@@ -4,7 +4,7 @@ from tests.clusters.patroni import FAILOVER
 from tests.clusters.proxied import CHECK, PROXY
 from tests.docs.blocks import DOCS
 
-PAGE = (DOCS / "scaling.md").read_text()
+PAGE = (DOCS / "databases.md").read_text()
 
 
 def test_the_page_shows_the_proxy_that_is_tested():

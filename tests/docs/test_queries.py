@@ -23,8 +23,8 @@ def store(**columns):
 
 
 def answer(word):
-    """Run the query of schemas.md that has this word, and return the value of its last line."""
-    queries = [block.code for block in blocks(DOCS / "schemas.md") if ".exists()" in block.code]
+    """Run the query of deploying.md that has this word, and return the value of its last line."""
+    queries = [block.code for block in blocks(DOCS / "deploying.md") if ".exists()" in block.code]
     [code] = [code for code in queries if word in code]
     before, _, last = code.strip().rpartition("\n")
     names = {}

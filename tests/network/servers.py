@@ -43,7 +43,7 @@ class Server:
 
 @contextmanager
 def postgres(host: Host, folder: Path) -> Iterator[Server]:
-    """Run PostgreSQL. The project has the options with which docs/databases.md begins."""
+    """Run PostgreSQL. The project has the options that docs/deploying.md advises."""
     access = folder / "pg_hba.conf"
     access.write_text("host all all all trust\n")
     access.chmod(0o644)

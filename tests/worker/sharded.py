@@ -1,4 +1,4 @@
-"""Settings of a worker whose router is told its shard, as docs/scaling.md has it."""
+"""Settings of a worker whose router is told its shard, without the setting SHARDS."""
 
 import os
 
