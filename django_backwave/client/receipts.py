@@ -58,6 +58,8 @@ class Receipt:
 
         "in_transaction": no commit is known. Outside a transaction, the receipt looks for the job first.
         "committed_durable": with the database's settings, not even a power loss undoes the commit.
+        That says nothing of replicas, or of the disk's own cache. After Django's own ``atomic()``, ask before
+        the job is pruned.
         """
         if self._is_pending and not self._finds_commit():
             return Confirmed.IN_TRANSACTION

@@ -1,4 +1,4 @@
-"""The stock job of docs/atomic.md, and jobs that tell a trial which connection is theirs."""
+"""The stock job of docs/failures.md, and jobs that tell a trial which connection is theirs."""
 
 import sys
 from pathlib import Path

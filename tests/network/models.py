@@ -1,4 +1,4 @@
-"""The stock of docs/atomic.md."""
+"""The stock of docs/failures.md."""
 
 from django.db import models
 

@@ -1,1 +1,1 @@
-"""Stores a call whose arguments are not plain JSON, and rebuilds it. docs/arguments.md has the rules."""
+"""Stores a call whose arguments are not plain JSON, and rebuilds it. docs/handlers.md has the rules."""
