@@ -1,6 +1,6 @@
 """System checks of settings, handlers and databases.
 
-Each has an id, a hint, and a heading of the same name in docs/checks.md.
+Each has an id, a hint, and an entry in docs/problems.md.
 A check's module loads when the check first runs, which in a web process is never.
 """
 

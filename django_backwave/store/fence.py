@@ -2,6 +2,9 @@
 
 Every outcome, renewal and release starts from one of two equal guards: ``held`` for the ORM, and ``GUARD``
 for PostgreSQL's batches. All four columns belong to the row that is updated.
+
+The attempt is checked because a worker may claim a job again while its old thread still runs. The worker is
+checked because a database that was restored from a backup may give one attempt number to a second worker.
 """
 
 from collections.abc import Collection, Sequence

@@ -36,10 +36,10 @@ def moves_in(diagram: str) -> set[tuple[str, str]]:
 def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
     legal = {(one.name, other.name) for one, others in MOVES.items() for other in others}
 
-    assert moves_in(diagram_of("lifecycle")) == legal
+    assert moves_in(diagram_of("guarantees")) == legal
 
 
-@pytest.mark.parametrize("page", ["fence", "lifecycle", "workflows"])
+@pytest.mark.parametrize("page", ["guarantees", "workflows"])
 def test_a_diagram_has_a_title_and_a_description(page: str) -> None:
     diagram = diagram_of(page)
 

@@ -42,7 +42,6 @@ from django_backwave.store import heartbeat, tally
 from django_backwave.store.database import clock as time
 from django_backwave.testing import run_jobs
 from tests.amqp.support import answers, echo  # noqa: F401
-from tests.docs.blocks import DOCS
 from tests.factories import FAILED, WORKER, claim
 from tests.features.schedules.handlers import tick, unkeyable
 from tests.features.schedules.support import HOUR, declare, keeper, look, ticking
@@ -578,13 +577,6 @@ NO_WAIT = {
 ALSO_LATE = {"database-locked", "locked", "old-workers"}
 
 
-def table(heading):
-    """Return the rows of a table of docs/monitoring.md, by their first cell."""
-    text = (DOCS / "monitoring.md").read_text().partition(f"| {heading} |")[2].partition("\n\n")[0]
-    rows = (line.strip("| ").split(" | ") for line in text.splitlines()[2:])
-    return {first: others for first, *others in rows}
-
-
 def alarms(browser, about, **thresholds):
     """Return which tools raise an alarm, the rules of the metric, and the codes of `why()`."""
     forget()
@@ -662,17 +654,10 @@ def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
         assert re.search(rf"Ask backwave_why about [^.]*{job.id}", run(command, *options)[1])
 
 
-def test_every_rule_has_a_row_here_and_in_the_docs():
-    documented = {name: row for names, row in table("Rule").items() for name in re.findall("`(.*?)`", names)}
-
+def test_every_rule_has_a_row():
     elsewhere = {"many-due", "database-locked"}  # the second needs another connection: test_write_lock.py
 
     assert {rule for way in WAYS.values() for rule in way.rules.split()} == RULES.keys() - elsewhere
-    assert list(documented) == list(RULES)
-    for name, rule in RULES.items():
-        assert rule.threshold in ("notice", "no_worker") or rule.threshold in documented[name][1].replace(
-            "-", "_"
-        )
 
 
 def test_every_cause_has_a_row():

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import random
-import re
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from django.apps import apps
@@ -56,7 +54,6 @@ from tests.store.races import fresh_transactions
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 committing = pytest.mark.django_db(transaction=True)
 
-ROOT = Path(__file__).parents[3]
 NAME = new_job().name
 TABLE = Job._meta.db_table
 
@@ -172,15 +169,6 @@ def test_every_check_answers_in_a_fixed_order():
         "standbys",
         "writers",
     ]
-
-
-def test_every_check_is_described():
-    page = (ROOT / "docs" / "doctor.md").read_text()
-    checks = [result.check for result in examine(known=[], using="default", now=NOW)]
-    # These are added where they apply.
-    checks += ["other-databases", "rabbitmq", "broker-queues", "bridge-workers"]
-
-    assert re.findall(r"^\| `([a-z-]+)` \| (?:error|warning|note) \|", page, re.MULTILINE) == checks
 
 
 @pytest.mark.slow

@@ -142,9 +142,8 @@ def test_the_remedy_works(code):
     assert taken.job_id == job.pk
 
 
-def test_every_code_is_documented_and_tested():
+def test_every_code_is_tested():
     here = Path(__file__).parent
-    page = (here.parents[2] / "docs" / "why.md").read_text().partition("## The causes")[2]
     others = (
         *here.parents[1].glob("amqp/test_*.py"),
         *here.parents[1].glob("client/test_outbox*.py"),
@@ -154,7 +153,6 @@ def test_every_code_is_documented_and_tested():
     tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
     by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
 
-    assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(by_code)
     assert [code for code in by_code if not re.search(f'"{code}[" ]', tests)] == []
     assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)
 

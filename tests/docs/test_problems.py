@@ -1,0 +1,85 @@
+"""The page of problems has every id that the package prints, and no other."""
+
+from __future__ import annotations
+
+import re
+
+from django_backwave.base.wordings import WORDINGS
+from django_backwave.monitoring.doctor_checks import Limits
+from django_backwave.monitoring.doctor_checks.examine import groups
+from django_backwave.monitoring.rules import RULES
+from django_backwave.operations.limit_names import IMPOSSIBLE
+from tests.docs.blocks import DOCS, ROOT
+
+PAGE = (DOCS / "problems.md").read_text()
+
+
+def in_code(pattern: str, files: str = "**/*.py") -> set[str]:
+    """Return what a pattern finds in the package's source."""
+    sources = (ROOT / "django_backwave").glob(files)
+    return {found for source in sources for found in re.findall(pattern, source.read_text())}
+
+
+def section(heading: str) -> str:
+    return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+def ids(text: str) -> list[str]:
+    return re.findall(r"`([^`]+)`", text)
+
+
+def entries(heading: str) -> list[str]:
+    """Return the ids with which the items of a section's lists begin, sorted, and with any repeats."""
+    return sorted(ids(" ".join(re.findall(r"^- ((?:`[^`]+`(?:, )?)+):", section(heading), re.MULTILINE))))
+
+
+def rules() -> dict[str, tuple[list[str], list[str]]]:
+    """Return the doctor's names and the thresholds that the table gives for each rule."""
+    rows = [line.split("|") for line in section("What needs attention").splitlines() if line[:3] == "| `"]
+    return {name: (ids(check), ids(last)) for _, names, check, _, last, _ in rows for name in ids(names)}
+
+
+def test_every_rule_has_its_row_with_the_doctors_name_and_its_threshold() -> None:
+    spelt = {"notice": [], "no_worker": [], "max_due": ["--max-due"]}
+    expected = {
+        name: ([rule.check] if rule.check else [], spelt.get(rule.threshold, [rule.threshold]))
+        for name, rule in RULES.items()
+    }
+    [away] = in_code(r'rule or "([a-z-]+)"', "alerts/*.py")
+
+    assert rules() == expected | {away: (["other-databases"], [])}
+
+
+def test_every_code_of_why_has_its_entry() -> None:
+    assert entries("Why a job waits") == sorted({key.partition("/")[0] for key in WORDINGS})
+
+
+def test_every_system_check_has_its_entry() -> None:
+    assert entries("System checks") == sorted(in_code(r'"(django_backwave\.[EW]\d+)"'))
+
+
+def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
+    checks = {check for group in groups(None, [], Limits(), "default", None) for check in group.checks}
+    checks |= in_code(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
+    checks |= in_code(r'_result\("([a-z-]+)"', "monitoring/bridge.py")
+    of_rules = {check for names, _ in rules().values() for check in names}
+
+    assert entries("The doctor") == sorted(checks - of_rules)
+
+
+def test_every_log_line_has_its_entry() -> None:
+    actions = in_code(r'"action=(\w+)') | in_code(r'Doubt\(\s*"(\w+)"', "operations/*.py") | {IMPOSSIBLE}
+
+    assert entries("Log lines") == sorted(f"action={action}" for action in actions)
+
+
+def test_every_note_of_a_log_line_is_explained() -> None:
+    notes = in_code(r' (note=\w+)"')
+
+    assert set(re.findall(r"`(note=\w+)`", PAGE)) == notes
+
+
+def test_every_likely_mistake_has_its_entry() -> None:
+    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_object)\(\s*"(\w+)"')
+
+    assert entries("Likely mistakes") == sorted(f"kind={kind}" for kind in kinds)
