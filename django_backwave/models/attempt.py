@@ -33,6 +33,7 @@ class Attempt(models.Model):
         related_name="attempts",
         verbose_name=_("job"),
     )
+    # The value of ``Job.attempt`` during this attempt.
     number = models.PositiveIntegerField(_("number"))
     # The number that its handler saw; 0 if that never started. Older releases leave it null.
     start_number = models.IntegerField(_("start number"), null=True)

@@ -86,6 +86,7 @@ class Job(models.Model):
     cancel_requested_at = InstantField(_("cancel requested at"), null=True)
     # While workers hand the job back, which moves ``due_at``: when it was due before that began.
     first_due_at = InstantField(_("first due at"), null=True)
+    # When a worker first found that it can't run the job.
     unroutable_since = InstantField(_("unroutable since"), null=True)
     finished_at = InstantField(_("finished at"), null=True)
     cause = ExactTextField(_("cause"), blank=True, default="")

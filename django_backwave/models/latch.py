@@ -15,8 +15,10 @@ class Latch(models.Model):
     child = models.ForeignKey(
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("child")
     )
+    # The option of that name, or HOLD or ORDER of ``core/latches.py``.
     if_failed = models.CharField(_("if failed"), max_length=10)
-    # The parent's state when the latch was opened. Null means shut.
+    # The parent's state when the latch was opened, or BY_HAND. Null means shut. A parent that was discarded
+    # with ``done=True`` counts as succeeded.
     ended_as = models.SmallIntegerField(_("ended as"), null=True)
     # Whether the sweep has yet to set the parent's ``latching`` for this latch.
     fresh = models.BooleanField(_("fresh"), null=True)

@@ -12,7 +12,9 @@ class Operation(models.Model):
     """One prepared enqueue, written in the transaction of its job. ``job_id`` None: it never will be.
 
     The id is the operation's, fixed when it was prepared; ``digest`` says what was to be enqueued.
-    ``generation`` and ``created`` are of the result that the enqueue returned.
+    ``generation`` and ``created`` are of the result that the enqueue returned. Pruning leaves rows too:
+    one for each job with ``keep``, and one without a job when ``backwave_prune`` deletes recent jobs, which
+    tells ``resolve()`` that a missing job may have existed. ``core/operation.py`` has their digests.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, default=new_id, editable=False)

@@ -17,7 +17,8 @@ class Schedule(models.Model):
     since = InstantField(_("since"))
     override = ExactTextField(_("override"), null=True)
 
-    # No occurrence up to done_until gets a job any more. Workers look at the row again at next_at.
+    # No occurrence up to done_until gets a job any more. Workers look at the row again at next_at, which is
+    # in the year 9999 during a pause.
     done_until = InstantField(_("done until"))
     next_at = InstantField(_("next at"), db_index=True)
     # The last occurrence, and the job that it got or that stood in its way.

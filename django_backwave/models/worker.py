@@ -25,7 +25,10 @@ class Unleased(NamedTuple):
 
 
 class Worker(models.Model):
-    """One process incarnation. ``queues`` is a list of names, or null for all queues."""
+    """One process incarnation. ``queues`` is a list of names, or null for all queues.
+
+    A worker deletes its row at a clean shutdown. The row of a killed worker is deleted after a day.
+    """
 
     name = ExactCharField(_("name"), max_length=WORKER_LENGTH, primary_key=True)
     host = ExactCharField(_("host"), max_length=WORKER_LENGTH)

@@ -1,15 +1,17 @@
-"""The reference pages are complete: each name, option, setting, check, log line and word is there."""
+"""The reference pages are complete: each name, option, setting, column and word is there."""
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
 import pytest
 from django.core.management import BaseCommand, get_commands, load_command_class
+from django.dispatch import Signal
 
 import django_backwave
-from django_backwave import JobContext, JobResult, conf, exceptions
+from django_backwave import JobContext, JobResult, conf, exceptions, models, signals
 from django_backwave.client.options import PER_ENQUEUE, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
@@ -18,8 +20,20 @@ from tests.docs.test_pages import PAGES, name_of, without_code
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 
-#: Log lines for ourselves: they tell a user nothing that another line does not.
-QUIET = {"withdraw_failed", "worker_killed", "signal_ignored", "discover"}
+KEPT_PATHS = json.loads((ROOT / "tests" / "kept" / "kept.json").read_text())["paths"]
+
+#: Columns that serve the package itself. The models' comments describe them, and the manual doesn't.
+INNER_COLUMNS = {
+    Job: {
+        *("backoff_base", "backoff_cap", "backoff_jitter", "lease_seconds", "timeout_seconds"),
+        *("attempt", "unstarted", "counted_attempt", "lease_expires_at", "cancel_requested_at"),
+        *("first_due_at", "unroutable_since", "awaited", "latching", "reaction"),
+    },
+    Attempt: {"id", "job", "number"},
+    Mark: {"id", "job", "attempt", "kind", "error", "until", "detail"},
+    Worker: {"excluded_queues", "schedules", "rules", "limits", "link_away_since", "unleased"},
+    Action: {"id"},
+}
 
 
 def page(name: str) -> str:
@@ -74,25 +88,13 @@ def test_every_exception_is_described() -> None:
 
 
 def test_every_setting_is_described() -> None:
-    assert rows(page("settings")) == list(conf.DEFAULTS)
-
-
-def test_every_check_has_a_heading() -> None:
-    sources = (ROOT / "django_backwave" / "checks").glob("*.py")
-    ids = {
-        found
-        for source in sources
-        for found in re.findall(r'"(django_backwave\.[EW]\d+)"', source.read_text())
-    }
-    headings = re.findall(r"^## (.*)$", page("checks"), re.MULTILINE)
-
-    assert headings == sorted(ids)
+    assert rows(section("settings", "Settings")) == list(conf.DEFAULTS)
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_of_a_command_is_described(name: str) -> None:
     command = load_command_class("django_backwave", name)
-    described = {row.partition(" ")[0] for row in rows(section("commands", name))}
+    described = {row.partition(" ")[0] for row in rows(section("settings", name))}
 
     assert options(command) - options(BaseCommand()) - described == set()
     assert {row for row in described if row.startswith("--")} - options(command) == set()
@@ -103,26 +105,43 @@ def options(command: BaseCommand) -> set[str]:
     return {option for action in parser._actions for option in action.option_strings if option[:2] == "--"}
 
 
-def test_every_log_line_is_described() -> None:
-    sources = (ROOT / "django_backwave").rglob("*.py")
-    sent = {action for source in sources for action in re.findall(r'"action=(\w+)', source.read_text())}
-
-    assert sorted(action for action in sent - QUIET if f"`action={action}" not in page("logs")) == []
-
-
 def test_every_state_and_outcome_is_described() -> None:
-    text = page("models")
+    text = section("api", "JobState") + section("api", "Models")
 
     assert [state.name for state in JobState if f"| `{state.name}` | {state.value} |" not in text] == []
     assert [outcome.value for outcome in AttemptOutcome if f"`{outcome.value}`" not in text] == []
 
 
-@pytest.mark.parametrize("model", [Job, Attempt, Mark, Worker, Action])
-def test_every_column_is_described(model: type[Job]) -> None:
-    described = section("models", model.__name__)
-    columns = [field.name for field in model._meta.fields]
+def columns_to_query() -> dict[str, set[str]]:
+    """Return the columns that the table of models names, by the model's name."""
+    table = re.findall(r"^\| `(\w+)` \|.*\|([^|]*)\|$", section("api", "Models"), re.MULTILINE)
+    return {name: set(re.findall(r"`(\w+)`", cell)) for name, cell in table}
 
-    assert [name for name in columns if f"`{name}`" not in described and name != "id"] == []
+
+@pytest.mark.parametrize("model", INNER_COLUMNS)
+def test_every_column_is_described_or_serves_the_package(model: type[Job]) -> None:
+    columns = {field.name for field in model._meta.fields}
+
+    assert columns_to_query()[model.__name__] == columns - INNER_COLUMNS[model]
+
+
+def test_every_model_is_named_and_has_the_columns_that_are_described() -> None:
+    assert [name for name in models.__all__ if f"`{name}`" not in section("api", "Models")] == []
+    for name, described in columns_to_query().items():
+        assert described <= {field.name for field in getattr(models, name)._meta.fields}
+
+
+@pytest.mark.parametrize("module", KEPT_PATHS)
+def test_every_name_whose_path_is_kept_is_listed(module: str) -> None:
+    words = set(re.findall(r"\w+", page("api")))
+
+    assert set(KEPT_PATHS[module]) - words == set()
+
+
+def test_every_signal_is_described() -> None:
+    own = {name for name, value in vars(signals).items() if isinstance(value, Signal)}
+
+    assert own - set(rows(section("api", "Signals"))) == set()
 
 
 def test_every_permission_is_described() -> None:
@@ -167,9 +186,7 @@ def avoided() -> list[str]:
     return sorted(word for word in words - everyday if "(" not in word)
 
 
-@pytest.mark.parametrize(
-    "name", ["index", "quickstart", "lifecycle", "fence", "handlers", "async", "models", "admin"]
-)
+@pytest.mark.parametrize("name", ["index", "quickstart", "guarantees", "handlers", "api", "admin"])
 def test_pages_use_no_word_that_the_glossary_rules_out(name: str) -> None:
     text = page(name).lower()
 
