@@ -1,4 +1,8 @@
-"""Says which limits a job must pass. The worker's code decides that, and not the lane that the job is in."""
+"""Says which limits a job must pass. The worker's code decides that, and not the lane that the job is in.
+
+Jobs that wait already keep their lane. So after ``turns`` is added they count as one tenant, and after a
+shared limit is split, a job that waits for its new limit can delay other handlers' jobs behind it.
+"""
 
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase

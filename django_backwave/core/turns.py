@@ -6,6 +6,9 @@ has waited *asks for the turn* by writing its own name there. All others then *k
 
 A turn only ever lowers a gate's room. The start is kept for only a part of the time that the queue has
 waited, so the gate is rarely idle. All times are by the database's clock.
+
+Queues that different workers serve get only roughly equal shares. A worker with ``--strict`` or ``--drain``
+never asks for the turn, and at a limit with ``each`` no queue does.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""The steps that wait: for a time, or for an event."""
+"""The steps that wait: for a time, or for an event.
+
+An event that is committed after the deadline is still received, unless the time-out is recorded by then.
+Rescheduling the job can move the end of a sleep either way, but can only delay the time-out of a receive.
+"""
 
 from typing import Any, NoReturn
 
