@@ -20,7 +20,11 @@ COLLECTIONS: dict[type, str] = {tuple: "$tuple", set: "$set", frozenset: "$froze
 
 
 class Tagged(dict[str, Any]):
-    """A tag with its content. It is JSON, but its class tells it from a user's dict that looks the same."""
+    """A tag with its content. It is JSON, but its class tells it from a user's dict that looks the same.
+
+    So a job that is given another's ``result.args`` gets the original values, and RowGone for a deleted row.
+    To pass them as plain data, use ``json.dumps(result.args)``.
+    """
 
     __slots__ = ()
 

@@ -1,4 +1,8 @@
-"""Chooses the connection on which a task is written, so that ``delay()`` works wherever it did."""
+"""Chooses the connection on which a task is written, so that ``delay()`` works wherever it did.
+
+``delay()`` is a write, so a project's guard against writes, such as Saleor's, has to allow it. The place for
+that is the app's ``send_task()``, through which all tasks are sent.
+"""
 
 import asyncio
 import os

@@ -96,7 +96,11 @@ def lift_revoke(request: Any) -> None:
 
 
 def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
-    """Make the results of cancelled jobs REVOKED, and of those that were given up FAILURE."""
+    """Make the results of cancelled jobs REVOKED, and of those that were given up FAILURE.
+
+    While the result backend is away, a result stays as it was. To update it later, requeue and cancel its
+    job. As under Celery, the rest of a revoked step's chain stays PENDING, and so does a chord that waits.
+    """
     ended = [each.value for each in REQUEUEABLE]
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
     if found := list(jobs.readable()):

@@ -1,7 +1,8 @@
 """Hands a job's message to Celery's tracer, and turns what becomes of it into the attempt's outcome.
 
 A failure that Celery has stored and logged dead-letters the job at once. Any other failure leads to another
-attempt, which finds the mark of the start and tells Celery that the task was lost.
+attempt, which finds the mark of the start and tells Celery that the task was lost. So if an ``AROUND`` hook
+raises after a task has returned, the body runs again only with ``acks_late``; an atomic task has succeeded.
 """
 
 import os
