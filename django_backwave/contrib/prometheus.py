@@ -1,4 +1,8 @@
-"""Exports the database's numbers to Prometheus. Any process can answer for all workers."""
+"""Exports the database's numbers to Prometheus. Any process can answer for all workers.
+
+The gauges cover the ``MOST_QUEUES`` queues that are furthest behind. The counts of dead letters are left out
+if there are too many to count.
+"""
 
 import asyncio
 import threading

@@ -6,6 +6,9 @@ its event before the write, because the exception can't leave its process. So an
 is killed right after the write.
 
 Without these hooks, 2.x makes an event of each ERROR line, several for one job, and 3.x by default none.
+
+The tag ``backwave.outcome`` is failed, timed_out, abandoned, unroutable, unreadable or step_failed. The last
+is for a step's failure that the handler has caught, which makes an event although the job goes on.
 """
 
 import logging

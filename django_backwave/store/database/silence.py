@@ -1,6 +1,7 @@
 """Keeps a shard that doesn't answer from holding up a page, a command, or another shard's worker.
 
 A statement's time-out is the server's work, so it doesn't help if the server is frozen or cut off.
+Only the first answer is waited for in this way. After it, only the project's own ``OPTIONS`` limit a wait.
 """
 
 import contextlib
