@@ -10,7 +10,11 @@ from django_backwave.core.states import JobState
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reason:
-    """One cause. ``code`` and ``values`` are stable; ``text`` and ``remedy`` may change."""
+    """One cause. ``code`` and ``values`` are stable; ``text`` and ``remedy`` may change.
+
+    The value ``seconds`` is the time since the situation began, or the time that is left until the job is
+    due. A value that is unknown is None. ``until`` is in UTC.
+    """
 
     code: str
     text: str

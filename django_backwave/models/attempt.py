@@ -22,7 +22,10 @@ OUTCOME_LABELS = {
 
 
 class Attempt(models.Model):
-    """How one try of a job ended. Numbers may have gaps: a hand-back before the start leaves no row."""
+    """How one try of a job ended. Numbers may have gaps: a hand-back before the start leaves no row.
+
+    Of several unroutable attempts in a row, only the first is recorded.
+    """
 
     # Without a constraint in the database: an insert would lock the job's row.
     job = models.ForeignKey(
