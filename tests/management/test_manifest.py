@@ -148,7 +148,8 @@ class TestFiles:
 
         assert refused("--check", str(file)) == (
             [],
-            f"{file} is out of date; stored jobs are safe. Run: manage.py backwave_manifest --write {file}",
+            f"{file} is out of date, but shows no harm to stored jobs. "
+            f"Run: manage.py backwave_manifest --write {file}",
         )
 
     def test_one_that_does_is_told_in_a_line_each(self, tmp_path, monkeypatch):

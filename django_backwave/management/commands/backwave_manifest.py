@@ -70,7 +70,7 @@ class Command(EscapingCommand):
             raise CommandError(
                 f"{file} lists jobs that this code breaks. If no stored job is affected, run: {_WRITE} {file}"
             )
-        raise CommandError(f"{file} is out of date; stored jobs are safe. Run: {_WRITE} {file}")
+        raise CommandError(f"{file} is out of date, but shows no harm to stored jobs. Run: {_WRITE} {file}")
 
 
 def _read(file: Path) -> Manifest:
