@@ -25,7 +25,7 @@ def database():
     from django_backwave.testing import virtual_clock
     from tests.kept import rows, story
 
-    call_command("migrate", verbosity=0)
+    call_command("migrate", run_syncdb=True, verbosity=0)  # a prune asks the tables that point at jobs
     with virtual_clock(datetime(2026, 3, 1, 10, 20, tzinfo=UTC)) as clock:
         story.tell(clock)
     return rows.dump()

@@ -1,9 +1,12 @@
 """The handlers of the kept databases. Stored rows name them, so keep their names and parameters."""
 
 from decimal import Decimal
+from importlib.util import find_spec
 
 import django_backwave
 from django_backwave import GiveUp, job
+
+HAS_KEEP = find_spec("django_backwave.store.keep") is not None  # since 0.5
 
 
 @job(takes_context=True)
@@ -63,3 +66,16 @@ if hasattr(django_backwave, "Step"):  # since 0.4
         answer, by = context.receive_any("yes", "no", timeout=1800)
         context.receive("filed", timeout=1800)
         return [repr(price), answer, by]
+
+
+if HAS_KEEP:
+
+    @job(queue_name="search", key="reset:{user}", keep=0)
+    def reset(label, user):
+        return label
+
+    @job(queue_name="search", key="index:{product}", on_conflict="replace", unique_for="pending")
+    def index(label, product, *, works=True):
+        if not works:
+            raise OSError("no answer")
+        return label

@@ -26,6 +26,9 @@ def tell(clock):
     """Write the rows, under an open virtual clock."""
     newer = hasattr(django_backwave, "Limit")
     with mock.patch.object(loop, "new_name", return_value=WORKER):
+        if handlers.HAS_KEEP:
+            handlers.reset.enqueue("secret", 7)
+            run_jobs()
         if newer:
             _schedules(clock)
         _jobs(clock)
@@ -41,6 +44,8 @@ def tell(clock):
             _newer_keys()
             _newer_steps()
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
+        if handlers.HAS_KEEP:
+            _a_deletion_and_a_replacement()
 
 
 def declare():
@@ -100,6 +105,16 @@ def _newer_steps():
     handlers.quote.enqueue("open quote")
     django_backwave.send_event(handlers.quote.enqueue("refused quote"), "no", "anna")
     run_jobs(queue="billing")
+
+
+def _a_deletion_and_a_replacement():
+    """Leave only the traces of a job with `keep`, and a replacement that waits for the sweep."""
+    from django_backwave.store import keep
+
+    keep.prune({handlers.reset.job_name: 0}, keep_done=None, using="default")
+    handlers.index.enqueue("outdated", 1, works=False)
+    run_jobs(queue="search", raise_errors=False)
+    handlers.index.enqueue("newest", 1)
 
 
 def _schedules(clock):

@@ -18,7 +18,7 @@ from django_backwave.monitoring.doctor_checks import Limits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story
-from tests.kept.handlers import bill, invoice, process, quote, step
+from tests.kept.handlers import bill, invoice, process, quote, reset, step
 from tests.store.migrate.test_rules import RELEASES
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
@@ -27,6 +27,7 @@ STOPPED = {
     "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.4.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "0.5.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 #: The jobs that do not succeed in the end, by label.
@@ -40,6 +41,7 @@ OTHER_ENDS = {
     "doomed child": JobState.CANCELLED,
     "replaced": JobState.DEAD_LETTERED,
     "done by hand": JobState.CANCELLED,
+    "outdated": JobState.CANCELLED,
 }
 
 
@@ -82,6 +84,10 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
         if release not in ("0.1.0", "0.2.0", "0.3.0"):
             newer_keys_hold()
             newer_steps_go_on()
+        if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
+            assert "secret" not in labelled()
+            assert not reset.enqueue("twice", 7).created
+            assert labelled().keys() >= {"outdated", "newest"}
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
         assert labelled()["paused"].job_state is JobState.READY
@@ -185,6 +191,6 @@ def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
 
     in_lanes, children = (block.code for block in blocks(DOCS / "upgrading.md") if block.language == "sql")
     assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
-    assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child"}
+    assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child", "newest"}
     assert not Job.objects.filter(state=JobState.WAITING).exists()
     assert errors() == []
