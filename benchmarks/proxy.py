@@ -11,11 +11,15 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 from urllib.parse import urlsplit
 
 HOST = "127.0.0.1"
+
+#: PostgreSQL's message Terminate.
+GOODBYE = b"X\0\0\0\4"
 
 
 class Tally:
@@ -95,6 +99,7 @@ class Proxy:
         user, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{user}{at}{HOST}:{self.port}").geturl()
         self.ports: list[int] = []  # by which the server knows our connections
+        self.before_goodbye: Callable[[], object] = lambda: None  # a client of PostgreSQL is about to leave
         self._tallies: list[Tally] = []
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
@@ -156,6 +161,8 @@ class Proxy:
                         held.append((time.monotonic() + self._each_way, data))
                         if tally:
                             tally.feed(data)
+                        if tally and data == GOODBYE:
+                            self.before_goodbye()
                     else:
                         sources = []
                 while held and held[0][0] <= time.monotonic():

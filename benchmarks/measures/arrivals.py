@@ -21,8 +21,8 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -84,6 +84,7 @@ class Stand:
     running: Workers
     workers: int
     next: int = 1
+    backends: dict[int, float] = field(default_factory=dict)  # also those that have ended
 
     def warm_up(self) -> None:
         """Enqueue jobs until each worker has run one, which shows that it is up."""
@@ -97,13 +98,18 @@ class Stand:
 
     def read(self) -> Reading:
         """Take a reading."""
-        backends = {}
+        self.read_backends()
+        statements = self.place.proxy.statements()
+        return Reading(time.monotonic(), statements, self.running.seconds(), dict(self.backends))
+
+    def read_backends(self) -> None:
+        """Note the server's time so far. That of a connection can't be read once it is closed."""
         if self.place.server:
             with self.place.connection() as connection:
                 query = "SELECT pid FROM pg_stat_activity WHERE client_port = ANY(%s)"
-                pids = connection.execute(query, [self.place.proxy.ports]).fetchall()
-            backends = {pid: cpu.seconds(pid) for (pid,) in pids}
-        return Reading(time.monotonic(), self.place.proxy.statements(), self.running.seconds(), backends)
+                for (pid,) in connection.execute(query, [self.place.proxy.ports]).fetchall():
+                    with suppress(OSError):  # it has just ended, and was read before that
+                        self.backends[pid] = cpu.seconds(pid)
 
     def started(self, count: int) -> list[int]:
         """Wait for the next so many jobs, and return when each started."""
@@ -146,7 +152,9 @@ def standing(place: Place, workers: int, jobs: int) -> Iterator[Stand]:
     stamps = place.stamps(1 + jobs)
     stamps.open()
     with place.proxied(delay=DELAY), place.workers(workers) as running:
-        yield Stand(place, stamps, running, workers)
+        stand = Stand(place, stamps, running, workers)
+        place.proxy.before_goodbye = stand.read_backends
+        yield stand
 
 
 @contextmanager
@@ -230,13 +238,11 @@ def at_rate(stands: Sequence[Stand], per_second: int, sizes: Sizes) -> Iterator[
 
 def used(before: Reading, after: Reading, count: float) -> dict[str, float | None]:
     """Return statements and µs for each of so many jobs or minutes."""
-    # The time of a process that has ended meanwhile is lost, and too little would look like a good result.
-    known = after.backends and before.backends.keys() <= after.backends.keys()
     server = sum(after.backends.values()) - sum(before.backends.values())
     return {
         "statements": (after.statements - before.statements) / count,
         "client": (after.client - before.client) / count * 1e6,
-        "server": server / count * 1e6 if known else None,
+        "server": server / count * 1e6 if after.backends else None,
     }
 
 
