@@ -17,8 +17,8 @@ type Figure = Callable[[Result], float | None]
 HEAD = ("client, µs", "server, µs", "statements")
 #: What stands under a table with a spread.
 SPREAD = (
-    "A ratio is the median of the ratios within each round. In brackets is its 95% confidence interval, if "
-    "there were six rounds or more."
+    "A ratio is the median of the ratios within each round.\n"
+    "In brackets is its 95% confidence interval, if there were six rounds or more."
 )
 
 

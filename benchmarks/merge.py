@@ -16,11 +16,12 @@ HEAD = 2
 
 
 def merged(published: str, report: str, titles: Mapping[str, str]) -> str:
-    """Return what is published with a new report; `titles` has the title of each measure, in their order."""
+    """Return what is published with a new report; `titles` has those of the page's measures, in order."""
     before, (facts, after) = parts(published)[1], parts(report)
     kept = [title for title in titles.values() if title in before and title not in after]
     earlier = [narrowed(each, kept) for each in before.get(RUNS, "").split("\n\n") if each]
-    sections = before | after | {RUNS: "\n\n".join(filter(None, [facts, *earlier]))}
+    newest = narrowed(facts, list(titles.values()))
+    sections = before | after | {RUNS: "\n\n".join(filter(None, [newest, *earlier]))}
     order = (*titles.values(), RUNS)
     return "\n".join(f"## {title}\n\n{sections[title]}\n" for title in order if title in sections)
 

@@ -142,7 +142,7 @@ def parser() -> argparse.ArgumentParser:
     what.add_argument(
         "--publish",
         action="store_true",
-        help="only put the last report into docs/benchmarks.md; the measures that it lacks stay there",
+        help="only put the last report into docs/benchmarks.md and RESULTS.md; their other measures stay",
     )
     sizes = made.add_argument_group("sizes")
     sizes.add_argument("--quick", action="store_true", help="small sizes, to see that everything runs")

@@ -66,7 +66,7 @@ LOCK = BUILD / "bench.lock"
 RAW, REPORT = RESULTS / "results.json", RESULTS / "report.md"
 # Beside the report as they are beside the page, so that the same links lead to them.
 CHARTS = RESULTS / "pictures"
-PAGE, PICTURES = ROOT / "docs" / "benchmarks.md", ROOT / "docs" / "pictures"
+PICTURES = ROOT / "docs" / "pictures"
 BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `make bench` measured -->"
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
@@ -76,6 +76,15 @@ TITLES = {name: name.capitalize() for name in MEASURES} | {
     "celery": "Celery tasks",
     "sqlite": "SQLite",
     "mariadb": "MariaDB",
+}
+
+#: The measures on which the manual's short answers rest.
+FOR_USERS = {"arrivals", "startup", "drain", "enqueue", "pickup", "request", "celery", "flat", "connections"}
+
+#: The titles of the measures that each page has.
+PAGES = {
+    ROOT / "docs" / "benchmarks.md": {name: TITLES[name] for name in TITLES if name in FOR_USERS},
+    ROOT / "benchmarks" / "RESULTS.md": {name: TITLES[name] for name in TITLES if name not in FOR_USERS},
 }
 
 
@@ -202,11 +211,10 @@ def publish() -> None:
     """Put the last report and its charts into the documentation; the measures that it lacks stay there."""
     if not REPORT.exists():
         raise SystemExit(f"There is no {REPORT.relative_to(ROOT)} yet: measure first.")
-    page = PAGE.read_text()
-    head, _, rest = page.partition(BEGIN)
-    published, _, tail = rest.partition(END)
-    both = merged(published, REPORT.read_text(), TITLES)
-    PAGE.write_text(f"{head}{BEGIN}\n\n{both}\n{END}{tail}")
+    for page, titles in PAGES.items():
+        head, _, rest = page.read_text().partition(BEGIN)
+        published, _, tail = rest.partition(END)
+        page.write_text(f"{head}{BEGIN}\n\n{merged(published, REPORT.read_text(), titles)}\n{END}{tail}")
     if "flat" in load()["measures"]:  # else they are those of a run that is forgotten
         for chart in CHARTS.glob("*.svg"):
             shutil.copy(chart, PICTURES / chart.name)

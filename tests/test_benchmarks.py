@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import select
 import socket
 import subprocess
 import sys
@@ -535,10 +536,11 @@ def test_every_measure_has_its_sizes() -> None:
     assert {name for names in options.SIZES_OF.values() for name in names} == {"concurrency", *options.SIZES}
 
 
-def test_the_page_keeps_its_place_for_the_report() -> None:
-    page = report.PAGE.read_text()
+@pytest.mark.parametrize("page", report.PAGES, ids=lambda page: page.name)
+def test_a_page_keeps_its_place_for_the_report(page: Path) -> None:
+    text = page.read_text()
 
-    assert page.count(report.BEGIN) == page.count(report.END) == 1
+    assert text.count(report.BEGIN) == text.count(report.END) == 1
 
 
 def timed(
@@ -655,12 +657,18 @@ def test_there_is_no_arithmetic_without_the_servers_time() -> None:
 
 
 def test_publishing_the_shards_keeps_every_other_section() -> None:
-    published = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
     new = reported("2", shards=[lived(shards.ONE)])
+    changed = {}
 
-    before, after = parts(published)[1], parts(merged(published, new, report.TITLES))[1]
+    for page, titles in report.PAGES.items():
+        published = page.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
+        before, after = parts(published)[1], parts(merged(published, new, titles))[1]
+        assert list(after) == list(before)
+        changed[page.name] = {title: text for title, text in after.items() if text != before[title]}
 
-    assert after == before | {"Shards": parts(new)[1]["Shards"], "Runs": after["Runs"]}
+    assert changed["benchmarks.md"] == {}
+    assert changed["RESULTS.md"].keys() == {"Shards", "Runs"}
+    assert changed["RESULTS.md"]["Shards"] == parts(new)[1]["Shards"]
 
 
 def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
@@ -708,10 +716,10 @@ def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
 
 @pytest.mark.parametrize(
     ("before", "after", "server"),
-    [({7: 1.0}, {7: 2.0, 8: 1.0}, 500_000.0), ({7: 1.0}, {8: 3.0}, None), ({}, {}, None)],
-    ids=["a new connection", "one that has ended", "a server elsewhere"],
+    [({7: 1.0}, {7: 2.0, 8: 1.0}, 500_000.0), ({}, {}, None)],
+    ids=["a new connection", "a server elsewhere"],
 )
-def test_the_servers_time_is_told_only_if_all_of_it_is_known(
+def test_the_servers_time_is_told_only_if_it_is_known(
     before: dict[int, float], after: dict[int, float], server: float | None
 ) -> None:
     used = arrivals.used(arrivals.Reading(0.0, 10, 1.0, before), arrivals.Reading(9.0, 30, 2.0, after), 4)
@@ -787,15 +795,15 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
 
 
 def test_each_published_measure_ends_with_what_it_means() -> None:
-    sections = parts(report.PAGE.read_text())[1]
-
     assert {
-        name: sections[title].splitlines()[-1] for name, title in report.TITLES.items()
+        name: parts(page.read_text())[1][title].splitlines()[-1]
+        for page, titles in report.PAGES.items()
+        for name, title in titles.items()
     } == report.MEANINGS
 
 
 def test_the_page_begins_with_jobs_one_by_one_and_start_up() -> None:
-    assert list(parts(report.PAGE.read_text())[1])[:2] == ["Jobs one by one", "Start-up"]
+    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Jobs one by one", "Start-up"]
 
 
 BURNER = """
@@ -884,6 +892,17 @@ def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_clie
         assert [instant < began * 1e9 for instant in proxy.instants()] == [True]
         assert proxy.ports == [server.getpeername()[1]]
         assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
+
+
+def test_the_proxy_tells_of_a_goodbye_before_the_server_hears_it() -> None:
+    query, goodbye, heard = postgres(b"Q", b"SELECT 1\0"), postgres(b"X", b""), []
+    with through_proxy("postgres") as (client, proxy, server):
+        proxy.before_goodbye = lambda: heard.append(select.select([server], [], [], 0)[0])
+        for message in (query, goodbye):
+            client.sendall(message)
+            assert server.recv(len(message), socket.MSG_WAITALL) == message
+
+    assert heard == [[]]
 
 
 @pytest.mark.parametrize(

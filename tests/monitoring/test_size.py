@@ -1,4 +1,4 @@
-"""The overview of many jobs. BACKWAVE_TEST_FULL=1 gives the sizes and limits of docs/benchmarks.md."""
+"""The overview of many jobs. BACKWAVE_TEST_FULL=1 gives the sizes and limits of benchmarks/RESULTS.md."""
 
 import statistics
 import timeit

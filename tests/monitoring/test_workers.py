@@ -1,6 +1,6 @@
 """Real workers count what the history has, and no lease waits for that.
 
-BACKWAVE_TEST_FULL=1 gives the sizes of docs/benchmarks.md, and `-s` shows the figures.
+BACKWAVE_TEST_FULL=1 gives the sizes of benchmarks/RESULTS.md, and `-s` shows the figures.
 """
 
 import os
