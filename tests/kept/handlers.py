@@ -69,7 +69,6 @@ if hasattr(django_backwave, "Step"):  # since 0.4
 
 
 if HAS_KEEP:
-
     # The story gives it `keep=0`. Here that would change the prunes of all other tests.
     @job(queue_name="search", key="reset:{user}")
     def reset(label, user):
