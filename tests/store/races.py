@@ -102,6 +102,7 @@ def somebody_waits(at_least: int = 1) -> bool:
         case "sqlite":
             return True  # It cannot be seen there; but nobody can write before the transaction ends.
         case "postgresql":
+            _ask("SELECT pg_stat_clear_snapshot()")  # or a transaction would keep its first answer
             look = (
                 "SELECT count(*) FROM pg_stat_activity, (SELECT pg_sleep(0.02)) AS pause"
                 " WHERE datname = current_database() AND wait_event_type = 'Lock'"

@@ -18,6 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.features.steps.support import DAY, WORDS, book, booked, flow
 from tests.processes import wait_until
+from tests.store.races import somebody_waits
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
@@ -299,11 +300,6 @@ class TestSending:
                 answers.append(send_event(plain.result, "approved", 7, unless_late=True))
                 wait_until(may_commit.is_set)
 
-        def are_waiting():
-            with connection.cursor() as cursor:
-                cursor.execute(WAITING[connection.vendor])
-                return cursor.fetchone()[0] == len(others)
-
         answers, may_commit = [], threading.Event()
         plain.deploy(decision)
         plain.result = flow.enqueue()
@@ -313,7 +309,7 @@ class TestSending:
             if wait_opens:
                 plain.run()
             others = [pool.submit(send, name) for name in ("approved", "refund")]
-            wait_until(lambda: are_waiting() or any(each.done() for each in others))
+            wait_until(lambda: somebody_waits(len(others)) or any(each.done() for each in others))
             may_commit.set()
         plain.run()
 
@@ -326,13 +322,8 @@ class TestSending:
         def sender():
             with transaction.atomic():
                 answers.append(send_event(plain.result, "approved", 7, unless_late=True))
-                wait_until(lambda: is_waiting() or ended.is_set())
+                wait_until(lambda: somebody_waits() or ended.is_set())
             connection.close()
-
-        def is_waiting():
-            with connection.cursor() as cursor:
-                cursor.execute(WAITING[connection.vendor])
-                return cursor.fetchone()[0]
 
         answers, ended = [], threading.Event()
         plain.start(decision)
@@ -345,13 +336,6 @@ class TestSending:
         thread.join()
 
         assert (answers, plain.end) == ([True], ("succeeded", ["approved", 7]))
-
-
-WAITING = {
-    "postgresql": "SELECT count(*) FROM pg_locks WHERE NOT granted",
-    "mysql": "SELECT count(*) FROM information_schema.processlist "
-    "WHERE info REGEXP 'backwave_mark.*(FOR|KEY) UPDATE' AND id <> connection_id()",
-}
 
 
 def test_a_result_lists_its_steps(plain):

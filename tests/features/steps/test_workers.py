@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_backwave import operations, send_event
 from django_backwave.core.states import JobState
@@ -23,6 +23,7 @@ from tests.features.steps.workers import (
     worker,
 )
 from tests.processes import journal, wait_until
+from tests.store.races import somebody_waits
 from tests.worker import support
 from tests.worker.support import outcomes, read, wait_for_state
 
@@ -197,10 +198,10 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
     job = enqueue("ledger_in_thread", tmp_path, ["charge"])
     with worker(BACKWAVE_TEST_OPTIONS=options):
         reached(tmp_path, "charge")
-        with transaction.atomic(), connection.cursor() as cursor:
+        with transaction.atomic():
             Job.objects.update(priority=1)
             (tmp_path / "go charge").touch()
-            wait_until(lambda: cursor.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
+            wait_until(somebody_waits)
         output(job)
 
     assert (outcomes(job), visits(tmp_path)["charge"]) == ([(1, "succeeded")], 1)
