@@ -13,17 +13,17 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import random
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal, Self
+
+from tests.ports import free_port
 
 type Mode = Literal["smart", "fast", "immediate"]
 
@@ -217,20 +217,3 @@ class PostgresServer:
         for path in self._folder.rglob("*"):
             os.chown(path, self._user.pw_uid, self._user.pw_gid, follow_symlinks=False)
         return self._folder / package.name
-
-
-def free_port() -> int:
-    """Return a TCP port where nobody listens.
-
-    It lies below the ports that the kernel hands to clients. Among those, a client that tries to
-    reach a stopped server can end up connected to itself, and the restart finds the port taken.
-    """
-    while True:
-        port = random.randrange(20_000, 32_000)
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port

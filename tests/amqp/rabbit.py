@@ -15,7 +15,7 @@ import pika
 from django_backwave.amqp.broker import Broker
 from django_backwave.amqp.rabbit.survey import survey
 from django_backwave.exceptions import BrokerUnavailable
-from tests.postgres import free_port
+from tests.ports import free_port
 from tests.processes import PATIENCE, wait_until
 
 # Debian's program on the path only changes the user, and then starts this one.

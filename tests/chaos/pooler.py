@@ -9,7 +9,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from tests.clusters.machines import program
-from tests.postgres import UNPRIVILEGED, PostgresServer, free_port
+from tests.ports import free_port
+from tests.postgres import UNPRIVILEGED, PostgresServer
 from tests.processes import Process
 
 # By default it would wait 15 seconds after each login that a fault has spoilt.

@@ -6,7 +6,8 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any
 
-from tests.clusters.machines import Machine, new_port
+from tests.clusters.machines import Machine
+from tests.ports import free_port
 
 NODES = range(3)
 
@@ -19,7 +20,7 @@ class Cluster(ABC):
 
     def __init__(self, folder: Path, *, unprivileged: bool = False) -> None:
         self.machines = [Machine(folder / f"node{node}", unprivileged=unprivileged) for node in NODES]
-        self.ports = [new_port() for _ in NODES]
+        self.ports = [free_port() for _ in NODES]
 
     @abstractmethod
     def start(self) -> None:

@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from tests.clusters.cluster import NODES
-from tests.clusters.machines import new_port, program
+from tests.clusters.machines import program
 from tests.clusters.proxied import Proxied, ask
+from tests.ports import free_port
 
 CONFIGURATION = """[mariadbd]
 datadir={folder}/data
@@ -38,9 +39,9 @@ class Galera(Proxied):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, unprivileged=True)  # Galera's script for joining fails as root
         self._server = program("mariadbd", "mariadb-server and galera-4")
-        members = [f"127.0.0.1:{new_port()}" for _ in NODES]
+        members = [f"127.0.0.1:{free_port()}" for _ in NODES]
         for node, machine in enumerate(self.machines):
-            ports = {"port": self.ports[node], "copies": new_port(), "changes": new_port()}
+            ports = {"port": self.ports[node], "copies": free_port(), "changes": free_port()}
             names = {"node": node, "address": members[node], "members": ",".join(members)}
             text = CONFIGURATION.format(folder=machine.folder, **ports, **names)
             machine.write("my.cnf", text)

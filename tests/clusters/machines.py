@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.postgres import UNPRIVILEGED, free_port
+from tests.postgres import UNPRIVILEGED
 from tests.processes import alive, wait_until
 
 # Waits until its standard input closes, which the kernel does however we end, and then cleans up.
@@ -22,16 +22,6 @@ for file in "$1"/*/*.pid "$1"/*/data/postmaster.pid; do kill -KILL "$(head -n 1 
 sleep 1
 rm -rf "$1"
 """
-
-_taken = set[int]()
-
-
-def new_port() -> int:
-    """Return a free port that was not given out before: its server may not listen yet."""
-    while (port := free_port()) in _taken:
-        pass
-    _taken.add(port)
-    return port
 
 
 def program(name: str, package: str, *folders: str | Path) -> str:

@@ -9,7 +9,8 @@ from typing import Any
 import psycopg
 
 from tests.clusters.cluster import NODES, Cluster
-from tests.clusters.machines import new_port, program
+from tests.clusters.machines import program
+from tests.ports import free_port
 
 #: What `docs/databases.md` shows.
 FAILOVER = {"synchronous_mode": True, "ttl": 20, "loop_wait": 2, "retry_timeout": 8}
@@ -26,7 +27,9 @@ class Patroni(Cluster):
         self._patroni, self._etcd = program("patroni", "patroni"), program("etcd", "etcd-server")
         folders = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
         self._bin = Path(program("initdb", "postgresql", *folders)).parent
-        self._api, self._clients, self._peers = ([f"127.0.0.1:{new_port()}" for _ in NODES] for _ in range(3))
+        self._api, self._clients, self._peers = (
+            [f"127.0.0.1:{free_port()}" for _ in NODES] for _ in range(3)
+        )
 
     def start(self) -> None:
         for node in NODES:

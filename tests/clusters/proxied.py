@@ -11,8 +11,9 @@ from typing import Any
 import pymysql
 
 from tests.clusters.cluster import NODES, Cluster
-from tests.clusters.machines import Machine, new_port, program
+from tests.clusters.machines import Machine, program
 from tests.databases import parse_url
+from tests.ports import free_port
 
 #: What `docs/databases.md` shows, but for the addresses. A node without a quorum refuses to read a table.
 CHECK = """#!/bin/sh
@@ -65,7 +66,7 @@ class Proxied(Cluster):
 
     def __init__(self, folder: Path, *, unprivileged: bool = False) -> None:
         super().__init__(folder, unprivileged=unprivileged)
-        self._proxy, self._port = Machine(folder / "proxy"), new_port()
+        self._proxy, self._port = Machine(folder / "proxy"), free_port()
         self._haproxy = program("haproxy", "haproxy")
         program("mariadb", "mariadb-client", "/usr/bin", "/bin")
 

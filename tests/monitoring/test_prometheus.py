@@ -12,10 +12,10 @@ import pytest
 from django_backwave import operations
 from django_backwave.models import Job, Pause
 from tests.docs.blocks import DOCS
-from tests.example.running import free_port
 from tests.factories import after, claimed, ready
 from tests.monitoring.support import TOKEN, counted, dead
 from tests.monitoring.why.support import serve
+from tests.ports import free_port
 from tests.processes import wait_until
 from tests.store.limits.handlers import single
 from tests.store.limits.support import many, start

@@ -1,7 +1,6 @@
 """The programs of `--with` and the workers start together, and end together."""
 
 import json
-import socket
 import sys
 from contextlib import closing
 from http.client import HTTPConnection
@@ -10,15 +9,11 @@ import pytest
 from shop import jobs
 from shop.models import Entry
 
+from tests.ports import free_port
 from tests.processes import PATIENCE, wait_until
 from tests.systems.support import Process, not_on_macos, wait_for_end, write_script
 
 either_way = pytest.mark.parametrize("options", [[], ["--reload"]], ids=["plain", "reload"])
-
-
-def unused_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def order(port):
@@ -33,7 +28,7 @@ def order(port):
 
 def serving(project, options):
     """Start the site, see the job of a page done, and return the command, the server and the worker."""
-    port = unused_port()
+    port = free_port()
     project.release("thread")
     jobs.wait.enqueue("thread")
     command = project.worker(*options, "--with", f"runserver 127.0.0.1:{port}")

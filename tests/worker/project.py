@@ -12,7 +12,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from tests.databases import child_environment
-from tests.example.running import ROOT, answers, free_port
+from tests.example.running import ROOT, answers
+from tests.ports import free_port
 from tests.processes import Process, wait_until
 
 FILES = {

@@ -8,7 +8,7 @@ import threading
 import time
 from typing import Literal, Self
 
-from tests.postgres import free_port
+from tests.ports import free_port
 
 type Way = Literal["requests", "replies"]
 

@@ -15,7 +15,8 @@ from django.db import connections
 
 from django_backwave.models import Job
 from tests.databases import parse_url
-from tests.postgres import UNPRIVILEGED, PostgresServer, free_port
+from tests.ports import free_port
+from tests.postgres import UNPRIVILEGED, PostgresServer
 from tests.processes import Process
 
 

@@ -29,7 +29,7 @@ from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import second_connection
-from tests.postgres import free_port
+from tests.ports import free_port
 from tests.processes import PATIENCE
 from tests.worker.servers import ask
 

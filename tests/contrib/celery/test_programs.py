@@ -11,7 +11,8 @@ from django.db import connections
 from django_backwave.models import Job
 from tests.contrib.celery.test_workers import SETTINGS, result, worker
 from tests.databases import child_environment
-from tests.postgres import PostgresServer, free_port
+from tests.ports import free_port
+from tests.postgres import PostgresServer
 from tests.processes import Process, wait_until
 from tests.report import NEEDS_REDIS
 from tests.worker.servers import alias_on, ask, environment
