@@ -222,7 +222,7 @@ class Driver:
                 return self._claimed(event)
             case Finished(now, reports):
                 # Those that have waited for runners. One with a duration has had its turn.
-                if withdrawn := sum(report.withdrawn for report in reports if report.took is None):
+                if withdrawn := sum(report.withdrawn for report in reports):
                     self._handed_back(withdrawn)
                 self._finished(reports, now)
             case Withdrawn(now, reports):

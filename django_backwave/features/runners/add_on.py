@@ -35,9 +35,9 @@ class Runners(AddOn):
         """Whether such an attempt would get no runner now."""
         return self._pool.has_none
 
-    def execution_for(self, task: BackWaveTask, *args: Any) -> WatchingExecution:
+    def execution_for(self, *args: Any) -> WatchingExecution:
         """Return the execution that hands an attempt to a runner."""
-        return WatchingExecution(task, self._pool, self._run_batch, self._is_paused, *args)
+        return WatchingExecution(self._pool, self._run_batch, self._is_paused, *args)
 
     def watch(self) -> None:
         """End the runners that have long been idle, and try again if starts have failed."""

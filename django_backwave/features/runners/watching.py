@@ -6,7 +6,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
     NOT_BEGUN_CAUSE,
@@ -35,7 +34,6 @@ from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.running import outcomes
 from django_backwave.worker.running.errors import describe, storable
 from django_backwave.worker.running.execution import Execution, NotItsTurn
-from django_backwave.worker.running.state import Handler
 
 logger = get_logger("worker")
 
@@ -64,7 +62,6 @@ class WatchingExecution(Execution):
 
     def __init__(
         self,
-        task: BackWaveTask,
         pool: RunnerPool,
         run_batch: Callable[["WatchingExecution", Runner, float], Report],
         is_paused: Callable[[Claimed], bool],
@@ -72,7 +69,8 @@ class WatchingExecution(Execution):
     ) -> None:
         """The other arguments are those of ``Execution``."""
         super().__init__(*args)
-        self.handler = Handler(task)  # needs no connection, because the runner connects, and not this thread
+        task = self.handler.task
+        assert task is not None  # noqa: S101 - the executor has taken it
         self.notes = self._new_notes()
         self._task = task
         self._pool = pool

@@ -173,7 +173,7 @@ class AttemptState:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the COMMIT of an atomic success raised, so that nobody knows whether it was applied."""
-        return self.completion is not None and self.completion.written and not self.landed
+        return self.has_written_success and not self.landed
 
     def request_stop(self, reason: StopReason) -> None:
         """Give the handler a reason to stop; an async one is cancelled, too."""

@@ -104,9 +104,9 @@ def new_pool(**lifetime):
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     job = claimed(name=apart.job_name, **changes)
-    arguments = job, Handler.of(job.name), Host("worker", "default"), switch, clock.monotonic()
+    arguments = job, Handler(apart), Host("worker", "default"), switch, clock.monotonic()
     alone = partial(batches.run, Mock(reserve=Mock(return_value=[])))
-    return WatchingExecution(apart, runners, alone, lambda _: paused, *arguments)
+    return WatchingExecution(runners, alone, lambda _: paused, *arguments)
 
 
 def run(runners, **changes):
