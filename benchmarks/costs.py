@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from benchmarks.figures import median, number, ratio
+from benchmarks.contestants import BACKWAVE
+from benchmarks.figures import median, number, ratio, table, times_and_spread
 
 type Result = Mapping[str, Any]
 type Figure = Callable[[Result], float | None]
@@ -73,6 +74,14 @@ def ratios(
         for name in (case, other)
     )
     return [ratio(value, theirs.get(turn)) for turn, value in mine.items()]
+
+
+def rate_beside(rival: str, columns: Mapping[str, Sequence[float | None]]) -> str:
+    """Return the table of our rate beside a rival's, to follow another table; nothing without a ratio."""
+    if not any(map(any, columns.values())):
+        return ""
+    row = (f"{BACKWAVE.name}, of {rival}'s rate", *map(times_and_spread, columns.values()))
+    return f"\n\n{table(('ratio', *columns), [row])}\n\n{SPREAD}"
 
 
 def cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:

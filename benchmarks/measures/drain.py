@@ -22,9 +22,10 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from benchmarks import costs, cpu
-from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
+from benchmarks.contestants import BACKWAVE, Contestant
 from benchmarks.environment import briefly, say
-from benchmarks.figures import median, number, rate, ratio, table, times, times_and_spread
+from benchmarks.figures import median, number, rate, ratio, table, times
+from benchmarks.measures.arrival import RIVAL
 from benchmarks.processes import Workers
 from benchmarks.site import LOOK, Place, Site, wait_at_gate, wait_for
 from benchmarks.stamps import Stamps
@@ -34,7 +35,6 @@ PATIENCE = 300.0
 #: Seconds for the record of the last jobs, after the last handler has run.
 SETTLE = 30.0
 LIMIT = "raw-psycopg"
-RIVAL = BY_NAME["pgqueuer"]
 #: In the environment of a worker that is meant to log each job.
 DEFAULT_LOG = "BENCH_DEFAULT_LOG"
 
@@ -219,7 +219,4 @@ def section(results: Sequence[dict[str, Any]]) -> str:
         *("worker, µs a job", "server, µs a job"),  # with one process
     )
     shares = [beside_rival(results, processes) for processes in (1, 2)]
-    if not any(map(any, shares)):
-        return table(head, rows)
-    row = (f"{BACKWAVE.name}, of {RIVAL.name}'s rate", *map(times_and_spread, shares))
-    return "\n\n".join((table(head, rows), table(("ratio", *head[1:3]), [row]), costs.SPREAD))
+    return table(head, rows) + costs.rate_beside(RIVAL.name, dict(zip(head[1:3], shares, strict=True)))

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks import costs
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
 from benchmarks.environment import briefly, say
-from benchmarks.figures import median, rate, table, times_and_spread
+from benchmarks.figures import median, rate, table
 from benchmarks.site import Site
 
 ONE, BULK = "one by one", "bulk"
@@ -68,7 +68,4 @@ def section(results: Sequence[dict[str, Any]]) -> str:
     rates = table(("contestant", "one by one, jobs/s", "bulk, jobs/s"), rows)
     runs = [{**result, "case": result["contestant"]} for result in results if result["way"] == ONE]
     shares = costs.ratios(runs, BACKWAVE.name, RIVAL.name, costs.speed)
-    if not any(shares):
-        return rates
-    row = (f"{BACKWAVE.name}, of {RIVAL.name}'s rate", times_and_spread(shares))
-    return "\n\n".join((rates, table(("ratio", ONE), [row]), costs.SPREAD))
+    return rates + costs.rate_beside(RIVAL.name, {ONE: shares})
