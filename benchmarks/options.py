@@ -120,7 +120,7 @@ def parser() -> argparse.ArgumentParser:
         " The report and the raw results go to build/bench. See benchmarks/README.md.",
     )
     measures = made.add_argument_group("measures")
-    measures.add_argument("--all", action="store_true", help="all of these; about 90 minutes")
+    measures.add_argument("--all", action="store_true", help="all of these; allow two hours")
     for name, text in MEASURES.items():
         measures.add_argument(f"--{name}", action="store_true", help=text)
     what = made.add_argument_group("what, and where")
