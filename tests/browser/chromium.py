@@ -36,6 +36,12 @@ FLAGS = (
 
 WIDE, NARROW, NARROWEST = 1280, 420, 360
 
+#: Keeps the timers of the admin's pages in `window`, where a test can fire them.
+HOLD_TIMERS = """
+const later = window.setTimeout;
+window.setTimeout = (call, wait, ...rest) =>
+  ["tick", "overdue"].includes(call.name) ? window[call.name] = { call, wait } : later(call, wait, ...rest);
+"""
 
 INSTALL = "The browser tests need Chromium and its driver: apt-get install chromium chromium-driver"
 
@@ -139,6 +145,15 @@ class Browser:
             yield
         finally:
             self.command("Emulation.setEmulatedMedia", features=[])
+
+    @contextmanager
+    def holding_refreshes(self) -> Iterator[None]:
+        """Keep the admin's pages that this tab opens from refreshing. A job's page would lose its message."""
+        added = self.command("Page.addScriptToEvaluateOnNewDocument", source=HOLD_TIMERS)
+        try:
+            yield
+        finally:
+            self.command("Page.removeScriptToEvaluateOnNewDocument", **added)
 
     @contextmanager
     def another_tab(self) -> Iterator[None]:

@@ -9,6 +9,12 @@ from tests.browser.test_shop import open_in_admin
 pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
+@pytest.fixture
+def browser(browser):
+    with browser.holding_refreshes():
+        yield browser
+
+
 def test_enqueue_find_and_copy(browser, shop):
     open_in_admin(browser, shop, "django_backwave/job/")
     browser.click(".bw-enqueue a")

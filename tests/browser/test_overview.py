@@ -9,21 +9,13 @@ from tests.browser.test_shop import open_in_admin, parcel, place, receipt, wait_
 
 pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
-#: The test decides when the page's ten seconds are over.
-BY_HAND = """
-const later = window.setTimeout;
-window.setTimeout = (call, wait, ...rest) =>
-  ["tick", "overdue"].includes(call.name) ? window[call.name] = { call, wait } : later(call, wait, ...rest);
-"""
-
 
 @pytest.fixture
 def overview(browser, shop):
-    added = browser.command("Page.addScriptToEvaluateOnNewDocument", source=BY_HAND)
-    open_in_admin(browser, shop, "")
-    browser.click(".app-django_backwave a.section")
-    yield browser
-    browser.command("Page.removeScriptToEvaluateOnNewDocument", **added)
+    with browser.holding_refreshes():
+        open_in_admin(browser, shop, "")
+        browser.click(".app-django_backwave a.section")
+        yield browser
 
 
 def refreshes(browser):

@@ -144,7 +144,7 @@ def test_a_running_job_is_cancelled_from_the_admin(browser: Browser, shop: Runni
     details = browser.one(f"{parcel(order)} .more a").get_attribute("href")
     job = str(details).rstrip("/").split("/")[-2]
 
-    with browser.another_tab():
+    with browser.another_tab(), browser.holding_refreshes():
         browser.open(str(details))
         browser.shoot("07-admin-login")
         log_in(browser, shop)
