@@ -25,6 +25,9 @@ ROWS = 1_000_000
 #: the rare name, which is looked for in a bounded part of them, 215,000.
 MOST_WORK = 250_000
 
+#: An unknown id is looked for in the arguments of that part too, which takes 330,000; of all rows, 6,000,000.
+MOST_SEARCH = 400_000
+
 # Ids rise with time. Of each thousand rows 50 are ready, one is running, 20 are dead-lettered and
 # 29 are cancelled; the others have succeeded. 10,000 rows ended at the very same instant. The oldest rows
 # alone have the rare queue and the rare name.
@@ -136,10 +139,10 @@ def opened(client, page):
     return response, sent, looked_at
 
 
-def assert_bounded(sent, looked_at):
+def assert_bounded(sent, looked_at, most=MOST_WORK):
     """Assert that every count is capped, and that nothing reads the whole table."""
     if connection.vendor == "sqlite":
-        assert looked_at <= MOST_WORK
+        assert looked_at <= most
     for sql, params in sent:
         assert not uncapped_counts([sql]) or sql.endswith("LIMIT 10001) ahead")
         if connection.vendor == "postgresql" and TABLE in sql:
@@ -166,7 +169,7 @@ class TestMillion:
 
         record_property("looked at", looked_at)
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
-        assert_bounded(sent, looked_at)
+        assert_bounded(sent, looked_at, MOST_SEARCH if query == LISTS["nothing"] else MOST_WORK)
         tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
         assert len(sent) - tracks <= 30
         if "rare" not in query and not re.search("waiting|limited|=after|quarantined|q=0190", query):
