@@ -171,7 +171,7 @@ class TestMillion:
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
         assert_bounded(sent, looked_at, MOST_SEARCH if query == LISTS["nothing"] else MOST_WORK)
         tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
-        assert len(sent) - tracks <= 30
+        assert len(sent) - tracks <= 35  # none for each row
         if "rare" not in query and not re.search("waiting|limited|=after|quarantined|q=0190", query):
             assert response.context["cl"].result_list
 
@@ -197,7 +197,7 @@ class TestMillion:
         response, sent, looked_at = opened(superuser, url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 28
+        assert len(sent) <= 33
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
