@@ -221,7 +221,7 @@ class Driver:
             case ClaimAnswered():
                 return self._claimed(event)
             case Finished(now, reports):
-                # Those that have waited for runners. One with a duration has had its turn.
+                # Those that have waited for runners.
                 if withdrawn := sum(report.withdrawn for report in reports):
                     self._handed_back(withdrawn)
                 self._finished(reports, now)
