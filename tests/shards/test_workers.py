@@ -37,7 +37,9 @@ def serving(shards, *arguments, **environment):
 
 
 def run(shards, *arguments, **environment):
-    return processes.run_command(*arguments, **shards.environment | environment)
+    # A drain of all shards starts a process for each of them, and again in each round.
+    deadline = len(ALIASES) * processes.PATIENCE
+    return processes.run_command(*arguments, deadline=deadline, **shards.environment | environment)
 
 
 def pids(process, alias):

@@ -9,6 +9,7 @@ BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from U
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
 BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON; `cursor_factory` is a dotted path
 BACKWAVE_TEST_BEAT_EVERY   the most seconds between two heartbeats
+BACKWAVE_TEST_STOP_GRACE   seconds that handlers have after the shutdown's time-out
 BACKWAVE_TEST_REAL_GRACES  `yes` for the real times at the end of a stop, which a busy machine may miss
 """
 
@@ -45,6 +46,7 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
 # Nobody should have to wait for these in a test.
 chores.CHORES[chores.SWEEP] = chores.CHORES[chores.SWEEP]._replace(every=0.5)
 driver.BEAT_EVERY = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
+driver.STOP_GRACE = float(os.environ.get("BACKWAVE_TEST_STOP_GRACE", driver.STOP_GRACE))
 holding.TIMEOUT_GRACE = 0.7
 policy.UNROUTABLE_FIRST = 0.2
 

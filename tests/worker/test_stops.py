@@ -9,8 +9,10 @@ import sys
 import time
 
 import pytest
+from django.utils import timezone
 
 from django_backwave.core.states import JobState
+from django_backwave.models import Attempt
 from tests import processes
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
@@ -173,8 +175,11 @@ def test_jobs_are_handed_back_before_the_thirtieth_second(tmp_path, form):
         obedient = Held(tmp_path / "job", "hold_obediently").job
         jobs = [obedient, enqueue("hang_in_a_runner"), enqueue("sleep_for_ever")]
         wait_until(lambda: all(read(job).started_at for job in jobs))
-        assert 25 < seconds_to_stop(process) < 30
+        asked_at = timezone.now()
+        assert seconds_to_stop(process) > 25
 
+    # Not the time of the exit: on a busy machine that takes seconds, in which a kill harms no job.
+    assert (Attempt.objects.latest("finished_at").finished_at - asked_at).total_seconds() < 30
     released = [(1, "released")]
     assert [outcomes(job) for job in jobs] == [released, released, released if form else []]
 

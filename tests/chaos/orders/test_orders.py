@@ -39,10 +39,16 @@ def test_each_order_is_shipped_or_refunded_whatever_is_killed_and_when(options: 
 @pytest.mark.process
 @pytest.mark.only_on("postgres")
 def test_a_run_finds_what_is_broken_on_purpose() -> None:
-    _, said = chaos("--orders", "60", "--sabotage")
+    unseen = {"was charged twice", "was shipped twice", NEITHER, NOT_TAKEN}
 
-    for rule in ("was charged twice", "was shipped twice", NEITHER, NOT_TAKEN):
-        assert f"WRONG: {rule}" in said
+    # The last rule breaks only if an answer falls between a wait's end and the job's next attempt.
+    for seed in "123":
+        _, said = chaos("--orders", "60", "--sabotage", "--seed", seed)
+        unseen = {rule for rule in unseen if f"WRONG: {rule}" not in said}
+        if not unseen:
+            break
+
+    assert not unseen, said
 
 
 NEITHER, NOT_TAKEN = (
