@@ -2,10 +2,17 @@
 
 import os
 import socket
+import struct
 import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Self
+
+#: The beginning of ``struct tcp_info``, of which it reads ``tcpi_retransmits`` and ``tcpi_last_ack_recv``.
+_TCP_INFO = struct.Struct("=2xB53xI")
+
+#: Fewer retransmissions in a row happen on a healthy network too.
+_FAILED_RETRANSMISSIONS = 3
 
 
 class Stat(NamedTuple):
@@ -63,19 +70,33 @@ def is_caught(number: int) -> bool:
     return False
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> bool:
-    """Make a socket fail after ``within`` seconds of silence. Return False if it has keepalives already."""
+def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
+    """Make an idle socket fail once its peer misses some probes. Return False if it has its own settings."""
     if sys.platform == "linux":
         tcp = socket.IPPROTO_TCP
         ours = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
         with suppress(OSError), socket.socket() as fresh:  # a Unix socket has no such options
             is_on = end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in ours):
-                given = end.getsockopt(tcp, socket.TCP_USER_TIMEOUT)
-                ours[socket.TCP_USER_TIMEOUT] = given or int(within * 1000)
                 for option, value in ours.items():
                     end.setsockopt(tcp, option, value)
                 return True
+    return False
+
+
+def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
+    """Whether a socket keeps resending data to a peer that has acknowledged nothing for so many seconds.
+
+    A peer that only stops reading gets probes, and no data. A socket's own ``TCP_USER_TIMEOUT`` comes first.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError, struct.error):
+            if not end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+                info = end.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                retransmissions, milliseconds_since_ack = _TCP_INFO.unpack(info)
+                return bool(
+                    retransmissions >= _FAILED_RETRANSMISSIONS and milliseconds_since_ack >= seconds * 1000
+                )
     return False
 
 

@@ -18,7 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
-from django_backwave.system.linux import Stat, is_caught, keep_alive, signal_when_cut
+from django_backwave.system.linux import Stat, is_caught, is_unacknowledged, keep_alive, signal_when_cut
 from django_backwave.system.posix_programs import STACK_SIGNAL, UNWIND_SIGNAL, Programs
 
 __all__ = [
@@ -34,6 +34,7 @@ __all__ = [
     "become_runner",
     "block_signals",
     "can_fork",
+    "catch_without_effect",
     "children_of",
     "describe_exit",
     "descriptor_of",
@@ -48,6 +49,7 @@ __all__ = [
     "interrupting",
     "is_orphan",
     "is_running",
+    "is_unacknowledged",
     "keep_alive",
     "keep_from_children",
     "kill",
@@ -146,8 +148,17 @@ def start(
     apart: bool = False,
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Start a child that inherits the ``handles``. ``apart`` keeps Ctrl-C from it. Raises OSError."""
-    return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
+    """Start a child that inherits the ``handles``. ``apart`` keeps Ctrl-C from it. Raises OSError.
+
+    The child must unblock the ``USER_SIGNALS``, which would otherwise kill it while it imports the project.
+    """
+    mask = block_signals(USER_SIGNALS)
+    try:
+        return subprocess.Popen(  # noqa: S603
+            command, env=environment, pass_fds=handles, start_new_session=apart, **options
+        )
+    finally:
+        set_signal_mask(mask)
 
 
 def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
@@ -303,6 +314,12 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 def has_default_action(number: int) -> bool:
     """Whether a signal is neither handled nor ignored. Only Linux tells of ``faulthandler.register``."""
     return signal.getsignal(number) is signal.SIG_DFL and not is_caught(number)
+
+
+def catch_without_effect(number: int) -> None:
+    """Give a signal a handler that does nothing, and that interrupts no system call which can be resumed."""
+    signal.signal(number, lambda *_: None)
+    signal.siginterrupt(number, False)
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:

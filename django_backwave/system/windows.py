@@ -36,6 +36,7 @@ __all__ = [
     "become_runner",
     "block_signals",
     "can_fork",
+    "catch_without_effect",
     "children_of",
     "describe_exit",
     "descriptor_of",
@@ -50,6 +51,7 @@ __all__ = [
     "interrupting",
     "is_orphan",
     "is_running",
+    "is_unacknowledged",
     "keep_alive",
     "keep_from_children",
     "kill",
@@ -278,8 +280,13 @@ def twin_socket(handle: int) -> socket.socket:
     return socket.socket(fileno=socket.dup(handle))
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> bool:
+def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
     """Do nothing: the system's defaults stay."""
+    return False
+
+
+def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
+    """Return False: the system's own limit on resending applies."""
     return False
 
 
@@ -330,6 +337,11 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 def has_default_action(number: int) -> bool:
     """Only Python's own handlers are known."""
     return signal.getsignal(number) is signal.SIG_DFL
+
+
+def catch_without_effect(number: int) -> None:
+    """Give a signal a handler that does nothing."""
+    signal.signal(number, lambda *_: None)
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:

@@ -67,16 +67,25 @@ def stop_signals() -> list[signal.Signals]:
     return [*system.STOP_SIGNALS, *others]
 
 
-def ignore_user_signals() -> list[signal.Signals]:
-    """Ignore those that the project doesn't handle, and return them. Only the main thread can.
+def ignore_user_signals() -> None:
+    """Make SIGUSR1 and SIGUSR2 harmless for the rest of this process's life.
 
-    Children inherit that. So a signal to the whole group ends no handler's program, and no child that starts.
+    Until now they were blocked if ``system.start`` has started this process.
+    """
+    _catch_user_signals()
+    system.set_signal_mask(system.block_signals(()) - set(system.USER_SIGNALS))
+
+
+def _catch_user_signals() -> list[signal.Signals]:
+    """Catch those that the project doesn't handle, and return them. Only the main thread can.
+
+    Subprocesses would inherit SIG_IGN, and some wait for such a signal: ``xvfb-run`` would hang.
     """
     if threading.current_thread() is not threading.main_thread():
         return []
     unused = list(filter(system.has_default_action, system.USER_SIGNALS))
     for number in unused:
-        signal.signal(number, signal.SIG_IGN)
+        system.catch_without_effect(number)
     return unused
 
 
@@ -97,7 +106,7 @@ def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
         return
     _watch_forks()
     outer = dict(_caught)
-    ignored = ignore_user_signals()
+    ignored = _catch_user_signals()
     for number in stop_signals():
         _caught[number] = signal.signal(number, handler)
     try:

@@ -390,8 +390,11 @@ def litters():
 def finds():
     assert not FOLDER.samefile(Path.cwd())
     os.kill(os.getpid(), signal.SIGTERM)
-    usual = {signal.SIGALRM: signal.SIG_DFL, signal.SIGUSR1: signal.SIG_IGN}
-    defaults = [signal.getsignal(number) is action for number, action in usual.items()]
+    os.kill(os.getpid(), signal.SIGUSR1)
+    defaults = [
+        signal.getsignal(signal.SIGALRM) is signal.SIG_DFL,
+        signal.getsignal(signal.SIGUSR1) is not _soft_limit,
+    ]
     return [defaults, signal.getitimer(signal.ITIMER_REAL)[0], list(signal.pthread_sigmask(0, []))]
 
 
