@@ -10,6 +10,7 @@ from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.silence import cut
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.database import keepalives
 from django_backwave.worker.database.sessions import longest_statement
 from django_backwave.worker.processes import memory
 from django_backwave.worker.runtime import Runtime
@@ -67,6 +68,7 @@ class Watchdog:
             return False
         self._touch_heartbeat_file()
         self._cut_silent()
+        keepalives.cut_unacknowledged()
         self._runtime.reporter.log_if_hanging()
         self._check_memory()
         return True

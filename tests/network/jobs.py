@@ -41,6 +41,15 @@ def take_slowly(gate):
     _wait_at(gate)
 
 
+@job(max_attempts=1)
+def import_stock():
+    """Send far more than the sockets' buffers hold."""
+    with connection.cursor() as cursor, cursor.copy("COPY network_stock (item, pieces) FROM STDIN") as copy:
+        copy.write_row(("coffee", 1))
+        for number in range(1_000_000):
+            copy.write_row((f"item {number}", 1))
+
+
 def _wait_at(gate):
     with connection.cursor() as cursor:
         cursor.execute(PORT[connection.vendor])

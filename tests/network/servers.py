@@ -56,7 +56,7 @@ def postgres(host: Host, folder: Path) -> Iterator[Server]:
                 connection.execute("CREATE DATABASE shop OWNER shop")
         yield Server(
             host=host,
-            settings=_settings("postgresql", server.port, connect_timeout=5, tcp_user_timeout=30_000),
+            settings=_settings("postgresql", server.port, connect_timeout=5),
             connect=lambda: psycopg.connect(server.url("shop"), autocommit=True),
             statements="SELECT query FROM pg_stat_activity WHERE state = 'active'",
         )

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from django_backwave.worker.database.keepalives import SILENCE
 from tests.clusters.machines import guarded_folder
 from tests.network import servers
 from tests.network.hosts import Host
@@ -156,3 +157,21 @@ def test_a_connection_dies_in_the_middle_of_an_atomic_job(shop, tmp_path):
     wait_for_successes(worker, 1)
 
     assert shop.pieces() == PIECES - 1
+
+
+@pytest.mark.parametrize("shop", [servers.postgres], indirect=True)
+def test_a_bulk_write_waits_for_a_lock_for_longer_than_a_dead_connection_lasts(shop):
+    """PostgreSQL stops reading meanwhile."""
+    _, worker = shop.worker()
+    with shop.server.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("INSERT INTO network_stock (item, pieces) VALUES ('coffee', 0)")
+        shop.run("import_stock.enqueue()")
+        waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'COPY%'"
+        wait_until(lambda: shop.server.column(waits))
+        time.sleep(2 * SILENCE)
+        cursor.execute("ROLLBACK")
+
+    wait_until(lambda: outcomes(worker), what=worker)
+
+    assert outcomes(worker) == ["succeeded"]

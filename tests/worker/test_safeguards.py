@@ -5,19 +5,20 @@ import os
 import signal
 import socket
 import time
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import NotSupportedError, connection, connections, transaction
 
+from django_backwave import system
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store.database import attempt_sessions
 from django_backwave.store.database.silence import shut, socket_of
-from django_backwave.worker.database import safeguards, sessions
+from django_backwave.worker.database import lost_sessions, safeguards, sessions
 from tests.app.models import Account
 from tests.factories import claimed, ready
 from tests.postgres import PostgresServer
@@ -120,7 +121,7 @@ def test_only_the_session_of_that_attempt_is_ended():
         assert [each.is_usable() for each in (next_attempt, another, used_again)] == [True] * 3
 
 
-def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_server():
+def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_server(caplog):
     job, account = claimed(), Account.objects.create(cents=0)
     with Proxy(int(connection.settings_dict["PORT"])) as proxy, closing(connection.copy("its")) as its:
         connections["its"] = its
@@ -135,12 +136,112 @@ def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_s
             assert not its.is_usable()
         its.close()
 
-        its.ensure_connection()
-        safeguards._safeguard(its)
+        with caplog.at_level("INFO", "django_backwave"):
+            reconnect(its)
 
         with transaction.atomic():
             wait_until(Account.objects.select_for_update(skip_locked=True).filter(pk=account.pk).first)
     del connections["its"]
+    assert f"action=lost_session_ended job={job.job_id}" in caplog.text
+
+
+def reconnect(made):
+    made.ensure_connection()
+    safeguards._safeguard(made)
+
+
+def lose(made):
+    """Make the driver find a connection broken, as far as it can tell that from closed."""
+    if shut(made.connection):
+        assert not made.is_usable()
+    made.close()
+
+
+def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
+    job = claimed()
+    with session() as sibling, session() as its:
+        its.alias = "its"
+        connections["its"] = its
+        for made in (sibling, its):
+            made.set_autocommit(False)
+            query(made, job)
+        time.sleep(0.6)  # a younger transaction is left alone anyway
+        lose(its)
+        wait_until(lambda: len(attempt_sessions.find([job.key], using="default")) == 1)
+
+        reconnect(its)
+
+        assert query(sibling, job) == 1
+    del connections["its"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(("other_user", "is_ended"), [(None, True), ("thread", False), ("fork", False)])
+def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies_it(
+    monkeypatch, other_user, is_ended
+):
+    job = claimed()
+    monkeypatch.setattr(attempt_sessions, "session_id", lambda _: -1)
+    monkeypatch.setattr(lost_sessions, "_handler_has_forked", other_user == "fork")
+    with closing(connection.copy()) as left_over, session() as thread, session() as its:
+        left_over.set_autocommit(False)
+        query(left_over, sql=f"SELECT set_config('application_name', 'backwave {job.job_id} 1', true)")
+        its.alias = "its"
+        connections["its"] = its
+        for made in (its, thread) if other_user == "thread" else (its,):
+            made.set_autocommit(False)
+            query(made, job)
+            made.commit()
+        time.sleep(0.6)
+        lose(its)
+
+        reconnect(its)
+
+        wait_until(lambda: left_over.is_usable() is not is_ended)
+        assert bool(attempt_sessions.find([job.key], using="default")) is not is_ended
+    del connections["its"]
+
+
+@pytest.mark.only_on("mysql")
+def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypatch):
+    job = claimed()
+    with session() as its:
+        its.set_autocommit(False)
+        query(its, job)
+        monkeypatch.setattr(attempt_sessions, "session_id", lambda _: 0)
+
+        with pytest.raises(NotSupportedError, match="proxy"):
+            attempt_sessions.end([job.key], using="default")
+
+        assert its.is_usable()
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("first", ["copy", "callproc", "raw"])
+def test_a_transaction_that_began_past_the_wrappers_is_named_at_its_next_statement(first):
+    job = claimed()
+    with session(application_name="shop") as made:
+        made.set_autocommit(False)
+        with made.cursor() as cursor:
+            if first == "copy":
+                with cursor.copy("COPY (SELECT 1) TO STDOUT") as rows:
+                    list(rows)
+            elif first == "callproc":
+                cursor.callproc("now")
+            else:  # as django-tenants does
+                made.connection.execute("SET search_path = public")
+
+        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+
+
+@pytest.mark.only_on("postgres")
+def test_a_name_that_the_handler_gives_its_transaction_stays():
+    job = claimed()
+    with session() as made:
+        made.set_autocommit(False)
+        query(made, job, "SELECT set_config('application_name', 'billing', true)")
+
+        assert query(made, job, "SHOW application_name") == "billing"
 
 
 def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
@@ -230,7 +331,7 @@ class TestKeepalives:
                 if not hasattr(made.connection, "fileno"):
                     assert socket_of(made.connection) is None  # PyMySQL
                     return
-                assert keepalives(made) == [5, 5, 2, 30_000]
+                assert keepalives(made) == [5, 5, 5, 0]
                 assert query(made) == 1
         finally:
             socket.setdefaulttimeout(None)
@@ -242,6 +343,23 @@ class TestKeepalives:
         with session(keepalives_idle=77) as own, session(keepalives=0) as off:
             assert keepalives(own) == [77, interval, count, 0]
             assert keepalives(off) == [idle, interval, count, 0]
-        with session(tcp_user_timeout=9000) as as_the_manual_says:
-            assert keepalives(as_the_manual_says) == [5, 5, 2, 9000]
-            assert query(as_the_manual_says, sql="SHOW tcp_keepalives_idle") == "5"
+        with session(tcp_user_timeout=9000) as impatient:
+            assert keepalives(impatient) == [5, 5, 5, 9000]
+            assert query(impatient, sql="SHOW tcp_keepalives_idle") == "5"
+
+    def test_a_peer_that_only_stops_reading_does_not_count_as_gone(self):
+        """That is what PostgreSQL does while a COPY waits for a lock."""
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            with socket.create_connection(server.getsockname()) as client, server.accept()[0]:
+                client.setblocking(False)
+                with suppress(BlockingIOError):
+                    while True:
+                        client.send(bytes(65536))
+
+                def is_probing():
+                    assert not system.is_unacknowledged(client, seconds=0)
+                    backoff = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
+                    return backoff >= 3
+
+                wait_until(is_probing)

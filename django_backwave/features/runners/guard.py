@@ -11,6 +11,7 @@ from django_backwave.features.runners.runner import KILL_AFTER, Inheritance
 from django_backwave.features.runners.shared import SharedPage
 from django_backwave.system.linux import Life
 from django_backwave.worker import clock
+from django_backwave.worker.database import keepalives
 
 #: Seconds between two checks.
 CHECK_EVERY = 0.25
@@ -49,5 +50,6 @@ class Guard:
                 stopped, since = switch, now
             elif now - since >= KILL_AFTER + MARGIN:
                 break
+            keepalives.cut_unacknowledged()
             time.sleep(CHECK_EVERY)
         system.die_with_programs()

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from django_backwave.store.database.drivers import unwrapped
 from django_backwave.store.database.errors import NoRoom
 from django_backwave.store.database.silence import shut
 from django_backwave.store.database.transactions import session_of
@@ -68,8 +69,11 @@ class Opener:
 
 def _ask(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
     try:
-        raw.autocommit = True  # Django then sets what the settings say
-        pid, age = session_of(raw)
+        unwrapped(raw).autocommit = True  # Django then sets what the settings say
+        try:
+            pid, age = session_of(raw)
+        finally:
+            raw.rollback()  # sends nothing, unless an unknown wrapper has kept ``autocommit`` to itself
         if pid == raw.info.backend_pid:
             _direct.add(alias)
         elif age > clock.monotonic() - began:  # a proxy that pools nothing may make up process ids too

@@ -1,0 +1,17 @@
+"""Finds the driver's connection behind the wrapper that a third-party database engine puts around it."""
+
+from typing import Any
+
+
+def unwrapped(raw: Any) -> Any:
+    """Return the driver's own object for ``connection.connection``.
+
+    An engine that pools with SQLAlchemy, such as django-db-connection-pool, makes a new wrapper at each
+    checkout. The wrapper keeps assignments to itself, and its ``close()`` leaves the session open.
+    """
+    return getattr(raw, "driver_connection", raw)
+
+
+def is_borrowed(raw: Any) -> bool:
+    """Whether ``connection.connection`` comes from such a pool, so that another thread may get it next."""
+    return unwrapped(raw) is not raw
