@@ -22,6 +22,18 @@ def test_the_pool_takes_none_of_a_small_servers_four_connections(tmp_path, pool)
         assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
 
 
+def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):
+    connections["default"].close()
+    monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "pool", True)
+    monkeypatch.setitem(connections.settings, "direct", {**connections.settings["default"]})
+
+    with pools.left_out():
+        assert [connections[alias].pool for alias in ("default", "direct")] == [None, None]
+
+    assert connections.settings["direct"]["OPTIONS"]["pool"] is True
+    del connections["direct"]
+
+
 def test_the_caller_of_the_command_gets_its_pool_back(monkeypatch):
     connection = connections["default"]
     connection.close()
