@@ -56,6 +56,17 @@ def sessions(thread, sql, params=None):
         postgres("SET  LOCAL statement_timeout = 9000; SET CONSTRAINTS ALL IMMEDIATE", 1),
         mysql("SET time_zone = '+09:00'", 3),
         mysql("SELECT GET_LOCK('a', 0)", 3),
+        postgres("SELECT 1 AS n INTO TEMP scratch", 3),
+        postgres("WITH one AS (SELECT 1 AS n) SELECT n INTO\nLOCAL TEMPORARY TABLE scratch FROM one", 3),
+        postgres("CREATE TABLE pg_temp.scratch (n int)", 3),
+        postgres("CREATE OR REPLACE TEMP VIEW scratch AS SELECT 1", 3),
+        postgres("PREPARE plan AS SELECT 1", 3),
+        postgres("DECLARE kept CURSOR WITH HOLD FOR SELECT 1", 3),
+        postgres("RESET ALL", 3),
+        mysql("PREPARE plan FROM 'SELECT 1'", 3),
+        mysql("SELECT 1 INTO @total", 3),
+        mysql("SELECT @total := 1", 3),
+        ("SELECT attempt AS temperature, 'a@example.com' FROM django_backwave_job", 1),
     ],
 )
 def test_a_session_that_was_changed_serves_no_other_job(thread, sql, expected):
