@@ -24,6 +24,7 @@ from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.ending import end_process
 from django_backwave.worker.processes.environment import starting_environment
+from django_backwave.worker.startup_context import StartupContext
 
 #: The exit code at which the watched process is started again.
 START_AGAIN = 3
@@ -67,8 +68,10 @@ def cache_no_templates() -> None:
 
 def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> None:
     is_ending = False
+    startup = StartupContext.capture(owns_process=True)
 
     def watched() -> None:
+        startup.apply()  # Django calls this function in a new thread
         started = time.time()
         try:
             run()

@@ -5,6 +5,8 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
+from django_backwave.worker import startup_context
+
 #: The Sentry trace that the worker's own threads continue. It is marked as not sampled.
 QUIET_TRACE = "bac" * 10 + "00"
 
@@ -13,6 +15,7 @@ def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
     """Return a thread in which the tracing libraries that are loaded record nothing by themselves."""
 
     def run() -> None:
+        startup_context.current.apply()  # some call the project's code, such as a schedule's arguments
         with ExitStack() as stack:
             with suppress(Exception):  # no version of theirs may stop a worker
                 _hush(stack)

@@ -33,12 +33,6 @@ def write(journal: str, line: str) -> str:
 
 
 @job
-def collector() -> list[int]:
-    """Return how this process looks for garbage: after how many new objects, and how many it leaves out."""
-    return [gc.get_threshold()[0], gc.get_freeze_count()]
-
-
-@job
 def write_slowly(journal: str, line: str) -> str:
     """Take twenty milliseconds for it."""
     threading.Event().wait(0.02)

@@ -21,7 +21,7 @@ from django_backwave import mistakes
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
-from django_backwave.worker import clock
+from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database import patience
 from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.running import stray_loops
@@ -205,7 +205,7 @@ class Coroutines:
             if has_thread and await self._undisturbed(_in_thread(clean_up.hygiene.before)) is False:
                 report = execution.put_off()
             else:
-                report = await self._attempt(execution, base.copy())
+                report = await self._attempt(execution, startup_context.current.for_job(base))
             has_thread = has_thread or _has_thread(mine)
             if has_thread:
                 # This queues behind the handler's calls in that thread, so it also waits for them.

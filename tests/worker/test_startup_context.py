@@ -1,0 +1,54 @@
+"""What handlers get of the context in which their worker was started. Real ones are in tests/surroundings."""
+
+import decimal
+from contextvars import Context, ContextVar
+
+import pytest
+from django.urls import get_script_prefix
+from django.utils import translation
+from django.utils.functional import SimpleLazyObject
+
+from django_backwave import job
+from django_backwave.testing import run_jobs
+from django_backwave.worker.startup_context import StartupContext
+
+tenant = ContextVar("tenant", default=None)
+
+
+@job
+def invoice():
+    amount = decimal.Decimal("2.665").quantize(decimal.Decimal("0.01"))
+    decimal.getcontext().rounding = decimal.ROUND_DOWN
+    return [amount, get_script_prefix(), tenant.get(), translation.get_language()]
+
+
+@pytest.mark.django_db
+def test_run_jobs_passes_on_the_rounding_and_the_prefix_but_nothing_of_a_request(settings):
+    settings.FORCE_SCRIPT_NAME = "/shop"
+    results = [invoice.enqueue() for _ in range(2)]
+    token = tenant.set("acme")
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP), translation.override("de"):
+        run_jobs()
+    tenant.reset(token)
+
+    for result in results:
+        result.refresh()
+        assert result.output == ["2.67", "/shop/", None, settings.LANGUAGE_CODE]
+
+
+@pytest.mark.parametrize(
+    ("value", "is_passed_on"),
+    [("acme", True), ((1, frozenset({2.0})), True), ((1, []), False), ({}, False), (object(), False)],
+)
+def test_only_a_value_that_cannot_change_is_shared(value, is_passed_on):
+    assert (seen_by_a_job(value) is value) is is_passed_on
+
+
+def test_a_lazy_value_is_not_evaluated():
+    assert seen_by_a_job(SimpleLazyObject(pytest.fail)) is None
+
+
+def seen_by_a_job(value):
+    at_startup = Context()
+    at_startup.run(tenant.set, value)
+    return at_startup.run(StartupContext.capture, owns_process=True).for_job(Context()).get(tenant)
