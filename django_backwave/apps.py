@@ -5,7 +5,7 @@ from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.translation import gettext_lazy as _
 
 
@@ -22,6 +22,7 @@ class BackWaveConfig(AppConfig):
         from django_backwave.base import internal_signals, task_receivers
 
         pre_migrate.connect(_before_migrate, sender=self)
+        post_migrate.connect(_after_migrate, sender=self)
         compat.task_enqueued.connect(task_receivers.warn_if_tasks_are_unset, sender=compat.ImmediateBackend)
         compat.yield_names_in_the_shell()
         if conf.has_celery():
@@ -40,6 +41,7 @@ def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
     from django_backwave import conf
+    from django_backwave.store.migrate import missing_tables
     from django_backwave.store.migrate.plan import adapt, apply_first
 
     def report(line: str) -> None:
@@ -52,3 +54,10 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
     # Under Celery a data migration's delay() needs no table. This signal isn't told of --fake.
     if conf.has_celery() and not any(each.startswith("--fake") for each in sys.argv):
         apply_first(plan, using=using)
+    missing_tables.explain(migrated=using)
+
+
+def _after_migrate(*, using: str, **_: Any) -> None:
+    from django_backwave.store.migrate import missing_tables
+
+    missing_tables.stop_explaining(migrated=using)

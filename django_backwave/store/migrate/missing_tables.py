@@ -1,0 +1,55 @@
+"""Explains why a project's data migration fails that enqueues before this app's migrations have run."""
+
+import pkgutil
+from collections.abc import Callable
+from typing import Any
+
+from django.db import DatabaseError, connections
+
+from django_backwave import migrations
+from django_backwave.store.database.errors import is_missing_from_schema
+
+
+def explain(*, migrated: str) -> None:
+    """Until ``stop_explaining``, add the remedy to an error about a table or a column of this app."""
+    stop_explaining(migrated=migrated)  # a run that has failed didn't
+    for connection in _connections(migrated):
+        # At the front, because Django removes the last wrapper.
+        connection.execute_wrappers.insert(0, _Explainer(is_migrated=connection.alias == migrated))
+
+
+def stop_explaining(*, migrated: str) -> None:
+    """Remove what ``explain`` has added to this thread's connections."""
+    for connection in _connections(migrated):
+        wrappers = connection.execute_wrappers
+        wrappers[:] = [each for each in wrappers if not isinstance(each, _Explainer)]
+
+
+def _connections(migrated: str) -> set[Any]:
+    """The jobs may be in another database, whose connection the system checks have made by now."""
+    return {connections[migrated], *connections.all(initialized_only=True)}
+
+
+class _Explainer:
+    def __init__(self, *, is_migrated: bool) -> None:
+        self._is_migrated = is_migrated
+
+    def __call__(self, run: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+        try:
+            return run(sql, params, many, context)
+        except DatabaseError as error:
+            if "django_backwave_" in str(sql) and is_missing_from_schema(error):
+                error.add_note(self._remedy(context["connection"].alias))
+            raise
+
+    def _remedy(self, alias: str) -> str:
+        problem = f"The tables of django_backwave are missing or out of date in the database {alias!r}."
+        if not self._is_migrated:
+            return f"{problem} Run this first: manage.py migrate django_backwave --database {alias}"
+        latest = max(
+            each.name for each in pkgutil.iter_modules(migrations.__path__) if each.name[0].isdigit()
+        )
+        return (
+            f"{problem} If a migration of yours enqueues jobs or uses these tables, add "
+            f'("django_backwave", "{latest}") to its dependencies.'
+        )

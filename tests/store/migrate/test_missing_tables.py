@@ -1,0 +1,76 @@
+"""A project's data migration that enqueues before this app's migrations have run."""
+
+import traceback
+from uuid import uuid4
+
+import pytest
+from django.core.management import call_command
+from django.db import DatabaseError, connections
+
+from django_backwave.models import Job
+from django_backwave.store.migrate import missing_tables
+from tests.store.migrate.support import NAMES, OLD, database_at
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+MIGRATION = """
+from django.db import migrations
+
+from django_backwave.store.enqueue import insert_one
+from tests.factories import new_job
+
+
+def forwards(apps, editor):
+    {statement}
+
+
+class Migration(migrations.Migration):
+    dependencies = {dependencies}
+    operations = [migrations.RunPython(forwards)]
+"""
+
+ENQUEUE = "insert_one(new_job(lane='crm'), using=editor.connection.alias)"
+
+
+@pytest.fixture
+def migrate_with(tmp_path, monkeypatch, settings):
+    """Migrate the tests' app with one data migration in place of its own."""
+
+    def migrate(statement, dependencies=()):
+        package = f"data_migrations_{uuid4().hex}"
+        (folder := tmp_path / package).mkdir()
+        (folder / "__init__.py").touch()
+        text = MIGRATION.format(statement=statement, dependencies=list(dependencies))
+        (folder / "0001_enqueue.py").write_text(text)
+        monkeypatch.syspath_prepend(tmp_path)
+        settings.MIGRATION_MODULES = {"app": package}
+        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+
+    yield migrate
+    missing_tables.stop_explaining(migrated="default")
+
+
+def printed(raised):
+    """On SQLite, Django raises a second error while it leaves the migration."""
+    return "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("start", ["zero", NAMES[0]], ids=["no table", "no column"])
+def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
+    dependency = ("django_backwave", NAMES[-1])
+    with database_at(start), pytest.raises(DatabaseError) as raised:
+        migrate_with(ENQUEUE)
+    assert 'add ("{}", "{}") to its dependencies'.format(*dependency) in printed(raised)
+
+    with database_at(start):
+        migrate_with(ENQUEUE, [dependency])
+
+        assert Job.objects.using(OLD).count() == 1
+        assert not connections[OLD].execute_wrappers
+
+
+def test_an_error_about_another_table_gets_no_such_advice(migrate_with):
+    with database_at("zero"), pytest.raises(DatabaseError) as raised:
+        migrate_with('editor.execute("DELETE FROM shop_order")')
+
+    assert "to its dependencies" not in printed(raised)
