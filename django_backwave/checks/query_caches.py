@@ -1,0 +1,51 @@
+"""Checks of the packages that cache the ORM's queries.
+
+A cached answer about jobs is wrong as soon as time passes, or another process writes with its own SQL.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.apps import apps
+from django.core.checks import CheckMessage, Warning
+from django.db.models import Model
+
+from django_backwave.checks.databases import job_databases
+
+
+def check_query_caches(**_: Any) -> Iterator[CheckMessage]:
+    """Report a package that would cache reads of this app's tables (W043)."""
+    models = list(apps.get_app_config("django_backwave").get_models())
+    if apps.is_installed("cachalot") and _cachalot_caches(models):
+        yield _warning("django-cachalot", 'Add "django_backwave" to the setting CACHALOT_UNCACHABLE_APPS.')
+    if apps.is_installed("cacheops") and _cacheops_caches(models):
+        yield _warning(
+            "django-cacheops",
+            'Add "django_backwave.*": None to the setting CACHEOPS, in place of any entries for its models.',
+        )
+
+
+def _cachalot_caches(models: list[type[Model]]) -> bool:
+    from cachalot.settings import cachalot_settings
+    from cachalot.utils import is_cachable
+
+    if not cachalot_settings.CACHALOT_ENABLED:
+        return False
+    in_cached_database = any(alias in cachalot_settings.CACHALOT_DATABASES for alias in job_databases())
+    return in_cached_database and any(is_cachable(model._meta.db_table) for model in models)
+
+
+def _cacheops_caches(models: list[type[Model]]) -> bool:
+    from cacheops.conf import model_profile, settings
+
+    profiles = filter(None, map(model_profile, models))
+    return bool(settings.CACHEOPS_ENABLED) and any(profile["ops"] for profile in profiles)
+
+
+def _warning(package: str, hint: str) -> CheckMessage:
+    # No error, which would also stop ``migrate`` and ``runserver`` in a project that has run until now.
+    return Warning(
+        f"{package} caches the queries of django_backwave, so schedules stop, and workers may miss changes.",
+        hint=hint,
+        id="django_backwave.W043",
+    )
