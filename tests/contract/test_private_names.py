@@ -37,6 +37,8 @@ NAMES = {
         "django.template.loaders.cached:Loader.get_template": "patched under --reload: no cached templates",
         "django.utils.autoreload:_error_files": "runserver starts again once a module of jobs is mended",
         f"{CONNECTION}.ensure_connection": "patched on a worker's connections: waiting for a free one",
+        f"{CONNECTION}.get_new_connection": "patched on each engine in a worker: waiting at a full server",
+        "django.utils.autoreload:BaseReloader.watched_files": "patched under --reload: watching all modules",
         f"{CONNECTION}._commit": "patched by run_jobs(): a handler's transactions inside a test's",
         f"{CONNECTION}._rollback": "patched by run_jobs()",
         f"{CONNECTION}._set_autocommit": "patched by run_jobs()",
