@@ -4,8 +4,10 @@ from typing import Any
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
+from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave import conf
+from django_backwave.alerts.recipients import admin_addresses
 
 _UNSENT = tuple(f"django.core.mail.backends.{each}." for each in ("console", "dummy", "filebased"))
 
@@ -26,8 +28,10 @@ def check_alerts(**_: Any) -> list[CheckMessage]:
 
 
 def _why_unsent() -> str:
-    if not settings.ADMINS:
-        return "ADMINS is empty"
+    try:
+        admin_addresses()
+    except ImproperlyConfigured as error:
+        return str(error)
     given: Any = settings  # MAILERS replaces EMAIL_BACKEND in Django 6.1
     backend = given.MAILERS.get("default", {}).get("BACKEND", "") if given.is_overridden("MAILERS") else ""
     backend = backend or (given.EMAIL_BACKEND if given.is_overridden("EMAIL_BACKEND") else "")

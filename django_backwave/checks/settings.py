@@ -34,7 +34,7 @@ def check_settings(**_: Any) -> list[CheckMessage]:
                 id="django_backwave.E002",
             )
         ]
-    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given)]
+    return [*_unknown_keys(given), *_wrong_values(given), *_wrong_thresholds(given), *_short_histories(given)]
 
 
 def check_options(**_: Any) -> list[CheckMessage]:
@@ -89,6 +89,39 @@ def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
             )
 
 
+def _wrong_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
+    if isinstance(thresholds := given.get("THRESHOLDS"), dict):
+        for fault in _threshold_faults(thresholds, "BACKWAVE['THRESHOLDS']", allows_queues=True):
+            yield Error(
+                fault,
+                hint=f"The keys are: {', '.join(conf.THRESHOLDS)}. "
+                'A queue gets its own as in {"queues": {"mail": {"max_due_age": 60}}}.',
+                id="django_backwave.E002",
+            )
+
+
+def _threshold_faults(thresholds: Any, path: str, *, allows_queues: bool) -> Iterator[str]:
+    """Yield a sentence for each wrong key or value. ``path``: where in the settings the dict stands."""
+    if not isinstance(thresholds, dict):
+        yield f"{path} must be a dict of thresholds, got {thresholds!r}."
+        return
+    for name, value in thresholds.items():
+        if name == "queues" and allows_queues:
+            yield from _queue_threshold_faults(value, f"{path}['queues']")
+        elif name not in conf.THRESHOLDS:
+            yield f"{path} has the unknown key {name!r}."
+        elif not _is_threshold(value):
+            yield f"{path}[{name!r}] must be {_DURATION_OR_NONE[1]}, got {value!r}."
+
+
+def _queue_threshold_faults(queues: Any, path: str) -> Iterator[str]:
+    if not isinstance(queues, dict):
+        yield f"{path} must be a dict with the thresholds of each queue, got {queues!r}."
+        return
+    for queue, thresholds in queues.items():
+        yield from _threshold_faults(thresholds, f"{path}[{queue!r}]", allows_queues=False)
+
+
 def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key in ("KEEP_DONE", "KEEP_DEAD", "KEEP_RECEIVED"):
         what = (
@@ -140,14 +173,8 @@ def _is_duration(value: Any, least: float = 0.0) -> bool:
     return bool(duration(value, least=least))
 
 
-def _are_thresholds(value: Any, *, of_queue: bool = False) -> bool:
-    return isinstance(value, dict) and all(
-        isinstance(each, dict) and all(_are_thresholds(its, of_queue=True) for its in each.values())
-        if name == "queues" and not of_queue
-        else name in conf.THRESHOLDS
-        and (each is None or _is_duration(conf.from_text(each, 0.0) if isinstance(each, str) else each))
-        for name, each in value.items()
-    )
+def _is_threshold(value: Any) -> bool:
+    return value is None or _is_duration(conf.from_text(value, 0.0) if isinstance(value, str) else value)
 
 
 def _is_size(value: Any) -> bool:
@@ -205,7 +232,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
     ),
     "THRESHOLDS": (
-        _are_thresholds,
+        lambda value: isinstance(value, dict),  # _wrong_thresholds checks its contents
         f"a dict with positive seconds, timedeltas or None for any of {', '.join(conf.THRESHOLDS)}, "
         'and under "queues" such a dict for each queue that differs',
     ),

@@ -1,0 +1,32 @@
+"""Reads the addresses in ``ADMINS``."""
+
+from collections.abc import Iterable
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.functional import Promise
+
+
+def admin_addresses() -> list[str]:
+    """Return the addresses. Raises ImproperlyConfigured if there are none, or if an entry can't be used.
+
+    Django 5.2 mails only to (name, address) pairs, and 6.0 wants plain addresses. An alert must not be lost
+    over that difference, so both forms count on every version.
+    """
+    admins: object = settings.ADMINS
+    if not admins:
+        raise ImproperlyConfigured("ADMINS is empty")
+    if isinstance(admins, str | Promise) or not isinstance(admins, Iterable):
+        raise ImproperlyConfigured("ADMINS is not a list")
+    return [_address(entry) for entry in admins]
+
+
+def _address(entry: object) -> str:
+    match entry:
+        case (str() | Promise()) as address:
+            return str(address)
+        case [_, (str() | Promise()) as address]:
+            return str(address)
+    raise ImproperlyConfigured(
+        f"ADMINS has {entry!r}, which is neither an address nor a (name, address) pair"
+    )
