@@ -11,6 +11,10 @@ from django_backwave.core.bounds import LONGEST, WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
+#: The key in ``Worker.rules`` of a worker with ``--strict``. No schedule has this id, so that older releases
+#: ignore it.
+STRICT_KEY = "worker:strict"
+
 
 def _are_names(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
@@ -40,7 +44,7 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     # The ids of the schedules that its code declares; null if it does not look at schedules.
     schedules = JSONTextField(_("schedules"), null=True)
-    # The time of each of those, by id; null for a release that does not tell.
+    # The time of each of those, by id; null for a release that does not tell. It also holds ``STRICT_KEY``.
     rules = JSONTextField(_("times of schedules"), null=True)
     # The names of the limits that its code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
@@ -90,6 +94,12 @@ class Worker(models.Model):
     def free_slots(self, leases: int) -> int:
         """Return how many slots are free while it holds so many leases. It may have claimed ahead."""
         return max(0, self.concurrency - leases - len(self.unleased_handlers))
+
+    def queues_before(self, queue: str) -> list[str]:
+        """Return the queues whose due jobs it takes before any of this queue. Only ``--strict`` has some."""
+        is_strict = isinstance(self.rules, dict) and self.rules.get(STRICT_KEY) is True
+        queues: list[str] = self.queues or []
+        return queues[: queues.index(queue)] if is_strict and queue in queues else []
 
     def serves(self, queue: str) -> bool:
         """Whether the worker takes jobs of this queue."""

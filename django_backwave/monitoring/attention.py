@@ -1,7 +1,8 @@
 """Turns the verdicts into the overview's lines and badges: each cause once, and dead letters by error."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from django.utils.translation import gettext as _
@@ -11,8 +12,8 @@ from django_backwave import conf
 from django_backwave.base.wordings import visible
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads import latches
+from django_backwave.monitoring.findings import MOST_COUNTED, Concern
+from django_backwave.monitoring.reads import children
 from django_backwave.monitoring.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import Number
@@ -39,8 +40,9 @@ _BETTER = {
     "late": (*_UNSERVED, "unsent", "undelivered"),
     "unsent": _UNSERVED,
     "undelivered": _UNSERVED,
-    "no-progress": ("late", "behind-limit", "schedule-blocked"),
-    "schedule-blocked": (*_UNSERVED, "late", "behind-limit", "unserved-name", "limit-stopped"),
+    "behind-key": (*_UNSERVED, "late"),
+    "no-progress": ("late", "behind-limit", "behind-key", "schedule-blocked"),
+    "schedule-blocked": (*_UNSERVED, "late", "behind-limit", "behind-key", "unserved-name", "limit-stopped"),
     "schedule-late": ("schedule-unserved",),
 }
 
@@ -51,8 +53,8 @@ _NEEDS_A_WORKER = {
     if rule.word in ("late", "behind", "blocked", "unserved", "silent")
 } - {"no-worker", "no-consumer", "consumer-stuck"}
 
-#: The groups of dead letters, the largest first, whose waiting children are counted.
-MOST_COUNTED = 10
+#: Takes a rule's name, and surrounds its check. It may suppress an error, so that the other rules go on.
+type RuleGuard = Callable[[str], AbstractContextManager[object]]
 
 
 def tone(word: str) -> str:
@@ -60,19 +62,25 @@ def tone(word: str) -> str:
     return "warn" if word in ("silent", "disputed", "paused") else "bad"
 
 
-def concerns(figures: Figures) -> Iterator[Concern]:
+def concerns(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
     """Yield all that needs attention. After a time-out it yields what was found before."""
-    groups, found = list(_given_up(figures)), list[Concern]()
+    groups, found = list[Concern](), list[Concern]()
+    with guard("given-up"):
+        groups.extend(_given_up(figures))
+    subjects = {each.subject for each in groups}
     try:
-        found.extend(judged(figures))
+        found.extend(judged(figures, guard))
     finally:
         yield from groups
-        yield from without_echoes(each for each in found if each.subject not in figures.given_up)
+        yield from without_echoes(each for each in found if each.subject not in subjects)
 
 
-def judged(figures: Figures) -> Iterator[Concern]:
+def judged(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
     """Yield what needs attention besides dead letters, also what only follows from something else."""
-    return rules.judge(figures, (name for name in rules.WATCHED if name != "given-up"))
+    for name in rules.WATCHED:
+        if name != "given-up":
+            with guard(name):
+                yield from rules.judge(figures, [name])
 
 
 def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
@@ -147,12 +155,13 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
             )
         number = Number(value=len(ids), more=figures.more_given_up)
         text %= {"number": number, "name": name, "error": error_label(error)}
-        has_children = rank < MOST_COUNTED and figures.held_by_failures.by_queue
-        if held := has_children and latches.held_children(ids, most=MOST_READ, using=figures.using):
-            more = _("Jobs that wait because of it: %(count)s.")
-            text += " " + more % {"count": Number(value=held, more=held >= MOST_READ)}
+        if rank < MOST_COUNTED and figures.held_by_failures.by_queue:
+            held = children.count_descendants(ids, have_failed=True, most=MOST_READ, using=figures.using)
+            if held.value:
+                count = Number(value=held.value, more=held.more or number.more)
+                text += " " + _("Jobs that wait because of it: %(count)s.") % {"count": count}
         concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))
-        yield concern._replace(subject=(name, error), rule="given-up", word="given-up")
+        yield concern._replace(subject=(name, error), rule="given-up", word="given-up", number=number)
 
 
 def error_label(error: str | None) -> str:

@@ -29,7 +29,10 @@ from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
-from django_backwave.store.reads.queues import MOST
+from django_backwave.store.reads.queues import MOST, Number
+
+#: The lines about failed jobs for which the rest of their workflows is counted.
+MOST_COUNTED = 10
 
 #: A job is failing from this many equal errors in an hour, if none succeeded in so many minutes of them.
 FAILURES, WITHOUT_SUCCESS = 10, 30
@@ -43,7 +46,7 @@ class Concern(NamedTuple):
     ``excused``: its jobs are paused or due later. ``subject``: what it is about besides its queue, such as a
     job name, a job name and error, or a schedule. ``gate``: its limit and tenant; alerts omit the latter.
     ``moves``: what it waits behind is busy, and not stuck. ``blocker``: the running job that it waits behind.
-    ``is_echo``: it belongs to the line of a dead letter.
+    ``is_echo``: it belongs to the line of a dead letter. ``number``: the jobs or attempts in its text.
     """
 
     text: str
@@ -62,6 +65,7 @@ class Concern(NamedTuple):
     moves: bool = False
     blocker: str = ""
     is_echo: bool = False
+    number: Number | None = None
 
     @property
     def problem(self) -> str:
@@ -110,6 +114,7 @@ def held(figures: Figures) -> Iterator[Concern]:
     by_cancelled = (
         children.held(most=MOST_READ, using=figures.using, by=[CANCELLED]).by_queue if queues else {}
     )
+    counted = [queue for queue in queues if queue in by_cancelled][:MOST_COUNTED]
     for queue in queues:
         count = figures.held_by_failures.of(queue)
         text = ngettext(
@@ -117,8 +122,11 @@ def held(figures: Figures) -> Iterator[Concern]:
             "%(count)s jobs of the queue %(queue)s wait for a failed job.",
             count.value,
         )
+        text %= {"queue": visible(queue), "count": count}
+        if queue in counted and (further := _behind_held(figures, queue)).value:
+            text += " " + _("Further jobs that wait behind them: %(count)s.") % {"count": further}
         yield Concern(
-            text % {"queue": visible(queue), "count": count},
+            text,
             _("Requeue or discard the failed job, or cancel them. backwave_why names it."),
             math.inf if count.more else count.value,
             "job",
@@ -126,13 +134,24 @@ def held(figures: Figures) -> Iterator[Concern]:
             partial(children.one_held, queue, using=figures.using),
             queue,
             is_echo=queue not in by_cancelled,
+            number=count,
         )
+
+
+def _behind_held(figures: Figures, queue: str) -> Number:
+    """Count the jobs that wait for the held jobs of a queue. Without all held jobs it counts none."""
+    held_ids = children.first_held(queue, most=MOST_READ + 1, using=figures.using)
+    if len(held_ids) > MOST_READ:
+        return Number(more=True)
+    return children.count_descendants(set(held_ids), have_failed=False, most=MOST_READ, using=figures.using)
 
 
 def stranded(figures: Figures) -> Iterator[Concern]:
     """Children without a shut latch, or whose parent is gone."""
     if ids := figures.forgotten.stranded:
-        said = reason("stranded", count=len(ids), job=str(ids[0]))
+        said = reason(
+            "stranded/many" if figures.forgotten.more else "stranded", count=len(ids), job=str(ids[0])
+        )
         yield _of(said, math.inf, "job", query={"state": "waiting"}, example=_the(ids[0]))
 
 
@@ -144,6 +163,28 @@ def untold(figures: Figures) -> Iterator[Concern]:
         yield _of(said, seconds, "job", query={"state": "waiting"}, example=_the(job_id))
 
 
+def behind_key(figures: Figures) -> Iterator[Concern]:
+    """The longest waits of replacements for older jobs of their keys, for each queue and name."""
+    longest: dict[tuple[str, str, bool], Concern] = {}
+    for wait in sorted(figures.key_waits, key=lambda each: -each.age):
+        # A longer wait behind a job that moves must not hide the wait behind one that hangs.
+        moves = figures.movement.of_older_job(wait.older_id, wait.queue, wait.age)
+        if (wait.queue, wait.name, moves) not in longest:
+            longest[wait.queue, wait.name, moves] = _of(
+                wait.reason(),
+                wait.age,
+                "job",
+                query={"state": "waiting", "queue": wait.queue, "job": wait.name},
+                example=_the(wait.job_id),
+                queue=wait.queue,
+                subject=wait.name,
+                excused=wait.queue in figures.paused.queues or wait.name in figures.paused.names,
+                moves=moves,
+                blocker=str(wait.older_id),
+            )
+    return iter(longest.values())
+
+
 def failing(figures: Figures) -> Iterator[Concern]:
     """The jobs that have failed again and again for a while. Retries that succeed need nobody."""
     many = [item for item in figures.failures.items() if item[1][0] >= FAILURES]
@@ -153,7 +194,8 @@ def failing(figures: Figures) -> Iterator[Concern]:
             text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
             text %= {"count": f"{count:,}", "tries": f"{tries:,}", "name": visible(name), "error": error}
             example = partial(_failed_job, figures, name, error)
-            yield Concern(text, "", count, "job", {"job": name}, example, subject=(name, error))
+            found = Concern(text, "", count, "job", {"job": name}, example, subject=(name, error))
+            yield found._replace(number=Number(value=count))
 
 
 def _failed_job(figures: Figures, name: str, error: str) -> UUID | None:
@@ -181,7 +223,8 @@ def late(figures: Figures) -> Iterator[Concern]:
             moves=figures.movement.of_queue(queue, age) and not _cannot_start(figures, put_off),
         )
         serving = [] if found.moves else [each for each in figures.workers if each.serves(queue)]
-        if serving and (busy := verdicts.slots_busy(serving, figures.holders, figures.at)):
+        stalled = figures.movement.stalled if serving else set()
+        if serving and (busy := verdicts.slots_busy(serving, figures.holders, figures.at, stalled=stalled)):
             found = found._replace(text=f"{found.text} {busy.text}", blocker=busy.values.get("job", ""))
         yield found
     for queue, age in figures.ages_with_paused.items():
@@ -297,7 +340,7 @@ def lapsed(figures: Figures) -> Iterator[Concern]:
 def silent(figures: Figures) -> Iterator[Concern]:
     """The workers that hold leases and have not been seen lately."""
     for worker in figures.silent:
-        count, seconds = figures.held[worker.name], seconds_between(worker.seen_at, figures.at)
+        count, seconds = figures.count_leases(worker), seconds_between(worker.seen_at, figures.at)
         leases = figures.leases.filter(worker=worker.name).values_list("pk", flat=True)
         said = reason("silent", worker=worker.name, count=count, seconds=seconds)
         yield _of(
@@ -404,7 +447,8 @@ def no_consumer(figures: Figures) -> Iterator[Concern]:
     """The broker queues to which no live consumer is subscribed."""
     for queue, count in consumers_of(figures).items():
         if not count:
-            yield _of(reason("no-consumer", queue=queue), subject=queue)
+            name = str.__str__(queue)  # a (str, Enum) member would show as "Queue.PAYMENTS"
+            yield _of(reason("no-consumer", queue=name), subject=queue)
 
 
 def stuck_consumers(figures: Figures) -> Iterator[Concern]:

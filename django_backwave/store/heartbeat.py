@@ -7,7 +7,7 @@ from typing import Any
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Consumer, Worker
-from django_backwave.models.worker import Unleased
+from django_backwave.models.worker import STRICT_KEY, Unleased
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
@@ -51,6 +51,7 @@ def announce(
     started_at: datetime,
     queues: Sequence[str] | None,
     excluded: Sequence[str] = (),
+    strict: bool = False,
     names: Sequence[str],
     schedules: Sequence[str] | None = None,
     rules: dict[str, str] | None = None,
@@ -71,7 +72,7 @@ def announce(
         "excluded_queues": list(excluded) or None,
         "names": list(names),
         "schedules": schedules,
-        "rules": rules,
+        "rules": {**(rules or {}), STRICT_KEY: True} if strict else rules,
         "limits": list(limits),
         "unleased": [list(each) for each in unleased] or None,
         "concurrency": concurrency,

@@ -10,8 +10,10 @@ from datetime import timedelta
 from django_backwave import GiveUp, Limit, Snooze, job
 from django_backwave.client import registry
 from django_backwave.core.states import PENDING
+from django_backwave.core.steps import StepRecord
 from django_backwave.core.tally import Kind, minute_of
 from django_backwave.features.schedules import declared
+from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 from django_backwave.store import heartbeat, tally
 from django_backwave.testing.loop import _Worker
@@ -64,16 +66,43 @@ def sync(): ...
 def poll(): ...
 
 
-MINUTES = {letter.job_name: 1, upload.job_name: 60}
+@job(name="week.catalog", queue_name="catalog")
+def catalog(): ...
+
+
+@job(name="week.index", queue_name="catalog", key="index", on_conflict="replace", unique_for="pending")
+def index(): ...
+
+
+@job(name="week.migration", queue_name="catalog", limit=Limit(at_once=1))
+def migration(): ...
+
+
+@job(name="week.archive", queue_name="archive")
+def archive(): ...
+
+
+MINUTES = {
+    letter.job_name: 1,
+    upload.job_name: 60,
+    catalog.job_name: 300,
+    index.job_name: 20,
+    migration.job_name: 40,
+}
+
+#: The job names whose handlers report progress.
+REPORTING = {upload.job_name, catalog.job_name, index.job_name}
 
 
 class Worker:
-    """`blocked` has the job names whose handlers hang. Uploads report progress."""
+    """`blocked` has the job names whose handlers hang. Migrations finish steps."""
 
-    def __init__(self, clock, queues, slots, *, blocked, keeps_schedules=False, using="default"):
+    def __init__(
+        self, clock, queues, slots, *, blocked, keeps_schedules=False, strict=False, using="default"
+    ):
         self.clock, self.queues, self.slots, self.blocked, self.using = clock, queues, slots, blocked, using
         self.loop = _Worker(queues, 1, [], paced=True, replay=False, using=using)
-        self.name, self.running = self.loop._name, []
+        self.name, self.running, self.strict = self.loop._name, [], strict
         self.timetable = keeper() if keeps_schedules else None
 
     def work(self, lease):
@@ -85,11 +114,11 @@ class Worker:
             for each in [each for each in self.running if self._has_ended(each)]:
                 self._end(each)
             has_room = len(self.running) < self.slots and self._may_have_work()
-            if not (claimed := has_room and self.loop.next_job()):
+            if not (claimed := has_room and self._next_job()):
                 break
             self.running.append(claimed)
         report = json.dumps({"done": 1, "total": None, "message": "", "at": now.isoformat()})
-        reporting = (each for each in self.running if each.name in {upload.job_name} - self.blocked)
+        reporting = (each for each in self.running if each.name in REPORTING - self.blocked)
         heartbeat.renew(
             {each.key: each.claimed_at for each in self.running},
             progress={each.key: report for each in reporting},
@@ -98,17 +127,29 @@ class Worker:
             using=self.using,
             now=now,
         )
+        for each in self.running:
+            if each.name in {migration.job_name} - self.blocked:
+                step = StepRecord(f"rows:{now.timestamp():.0f}", "step", now, done=True, result="null")
+                assert marks.put(step, each.key, worker=self.name, using=self.using, now=now)
 
     def announce(self):
         serve(
             self.name,
             queues=self.queues,
+            strict=self.strict,
             names=registry.served_names(),
             schedules=list(declared.declared()) if self.timetable else None,
             concurrency=self.slots,
             using=self.using,
             now=self.clock.now,
         )
+
+    def _next_job(self):
+        for queues in [[queue] for queue in self.queues] if self.strict else [self.queues]:
+            self.loop._queues = queues
+            if claimed := self.loop.next_job():
+                return claimed
+        return None
 
     def _may_have_work(self):
         """It only saves time: an idle look takes many statements."""
@@ -130,7 +171,7 @@ class Worker:
 
 
 class Shop:
-    """Has three workers, and collects the digests with the minutes at which they came."""
+    """Has four workers, and collects the digests with the minutes at which they came."""
 
     def __init__(self, inbox):
         self.inbox, self.clock, self.blocked = inbox, inbox.clock, set()
@@ -142,7 +183,8 @@ class Shop:
         old, given = self.workers, {"blocked": self.blocked}
         self.workers = {
             "main": Worker(self.clock, ["default", "mail", "messages"], 3, keeps_schedules=True, **given),
-            "newsletter": Worker(self.clock, ["newsletter"], 1, **given),
+            "newsletter": Worker(self.clock, ["newsletter", "archive"], 1, strict=True, **given),
+            "catalog": Worker(self.clock, ["catalog"], 10, **given),
             "sync": Worker(self.clock, ["sync"], 1, **given),
         }
         for each in old.values():

@@ -49,6 +49,10 @@ def test_a_healthy_week_sends_nothing(shop, admin_client):
         step = 20 if day else 2
         many(jobs.letter, 120 // step), many(jobs.call, 10)
         jobs.upload.enqueue("ada"), jobs.upload.enqueue("ada"), jobs.upload.enqueue("bob")
+        jobs.archive.enqueue()  # its strict worker sends all letters first
+        many(jobs.migration, 2), jobs.index.enqueue()
+        shop.work()
+        jobs.index.enqueue()  # it waits for the one that runs
         live(60, step=step)
         shop.work(), shop.look()
         assert "All is well" in admin_client.get(PAGE).text
@@ -109,6 +113,22 @@ def slots_blocked(shop, _):
     return blocking(shop, jobs.order)
 
 
+def most_slots_blocked(shop, _):
+    jobs.catalog.enqueue()
+    shop.work()
+    many(jobs.letter.using(queue_name="catalog"), 12)
+    return blocking(shop, jobs.letter)
+
+
+@contextmanager
+def hung_with_a_replacement(shop, _):
+    jobs.index.enqueue()
+    shop.work()
+    jobs.index.enqueue()
+    with blocking(shop, jobs.index):
+        yield
+
+
 @contextmanager
 def dead_parent(shop, _):
     parent = jobs.charge.enqueue()
@@ -162,9 +182,15 @@ INCIDENTS = {
     "All workers are dead": (all_dead, "no-worker", "No worker is alive"),
     "No worker serves a queue": (unserved, "unserved", "serves the queue newsletter"),
     "All slots are blocked": (slots_blocked, "late", "(week.order) has run longest"),
+    "Most slots are blocked, and the rest make progress": (
+        most_slots_blocked,
+        "late",
+        "(week.letter) has run longest",
+    ),
     "Jobs come faster than workers do them": (outgrown, "late", "The queue newsletter is late"),
     "A handler hangs, and no job waits for it": (hung, "no-progress", "(week.upload)"),
     "A handler hangs, and jobs wait for its limit": (hung_under_a_limit, "behind-limit", "limit week.upload"),
+    "A handler hangs, and its replacement waits": (hung_with_a_replacement, "behind-key", "of week.index"),
     "A schedule's job hangs": (blocked_schedule, "schedule-blocked", "The schedule often"),
     "A pause is forgotten": (forgotten_pause, "paused", "The queue sync has been paused"),
     "RabbitMQ is away": (rabbitmq_away, "unsent", "RabbitMQ"),

@@ -248,6 +248,57 @@ def without_time_out(progress_after=None):
     return make
 
 
+def with_steps(finished_after):
+    def make(scene):
+        key = scene.running(job := waiter.enqueue()).key
+        Job.objects.update(started_at=time.read("default"), timeout_seconds=None)
+        at = time.after(time.read("default"), finished_after)
+        assert steps.put(
+            StepRecord("charge", "step", at, done=True), key, worker=WORKER, using="default", now=at
+        )
+        return scene.wait(job)
+
+    return make
+
+
+def reports(job):
+    at = time.read("default").isoformat()
+    Job.objects.filter(pk=job.id).update(progress={"done": 1, "total": None, "message": "", "at": at})
+
+
+def start(scene, job):
+    scene.running(job)
+    Job.objects.filter(pk=job.id).update(started_at=time.read("default"))
+    return job
+
+
+def beside_progress(scene):
+    """Ten minutes, so that only ``max_standstill`` is exceeded."""
+    lively, *_ = (start(scene, one(queue_name="mail")) for _ in range(3))
+    job = one(queue_name="mail")
+    scene.clock.advance(minutes=10), reports(lively)
+    return job
+
+
+def replacement(then=lambda: None, **options):
+    def make(scene):
+        keyed = {"queue_name": "mail", "key": "index", "on_conflict": "replace", "unique_for": "pending"}
+        start(scene, one(**keyed))
+        job = one(**keyed, **{name: time.read("default") + span for name, span in options.items()})
+        then()
+        return scene.wait(job)
+
+    return make
+
+
+def under_strict(scene):
+    """Four minutes, which is less than the ``max_due_age`` that health and status are given."""
+    batch, job = start(scene, one(queue_name="high")), one(queue_name="low")
+    scene.clock.advance(minutes=4), reports(batch)
+    scene.worker = {"queues": ["high", "low"], "strict": True, "concurrency": 1}
+    return job
+
+
 def silent(scene):
     job = running(worker="another")(scene)
     serve(now=time.after(time.read("default"), -99))
@@ -434,6 +485,8 @@ WAYS = {
         "status why",
     ),
     "no free slot": Way(slots_busy, "late", "slots-busy behind late"),
+    "most slots hang": Way(beside_progress, "late", "slots-busy late"),
+    "behind a strict worker's first queue": Way(under_strict, "", "slots-busy strict-order", QUIET),
     "a slot is kept": Way(lambda scene: scene.wait(unleased=KEPT), "slot-kept", meant=SLOT_KEPT),
     "a slot is kept for a moment": Way(
         lambda scene: scene.wait(unleased=[KEPT[0]._replace(seconds=20)]), "", meant=QUIET
@@ -472,6 +525,8 @@ WAYS = {
     "hung": Way(without_time_out(), "no-progress", "running no-progress", HUNG),
     "hung after some progress": Way(without_time_out(60), "no-progress", "running no-progress", HUNG),
     "running, with progress": Way(without_time_out(5 * 3600), "", "running", QUIET),
+    "running, with steps": Way(with_steps(5 * 3600), "", "running", QUIET),
+    "hung after a step": Way(with_steps(60), "no-progress", "running no-progress", HUNG),
     "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
     "silent": Way(
         silent,
@@ -496,6 +551,15 @@ WAYS = {
         child(lambda _, job: (Latch.objects.all().delete(), finish(job))), "stranded", "waiting", clear=cancel
     ),
     "never told": Way(child(lambda _, job: job.cancel()), "untold", "after-untold", clear=lambda _: sweep()),
+    # Behind an older job of its key.
+    "replacement": Way(replacement(), "behind-key", "after behind-key", clear=cancel),
+    "replacement, due later": Way(replacement(run_after=LATER), "", "after", QUIET),
+    "replacement, paused": Way(
+        replacement(lambda: operations.pause(queue="mail")),
+        "paused",
+        "after",
+        "overview status doctor max_paused",
+    ),
     # Under a limit.
     "turns": Way(in_lane(limited.resize, "a", start=False), "late", "limit-turn late"),
     "hung holder": Way(
@@ -624,6 +688,7 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
         ("no free slot", "max_standstill"),
         ("unserved", "max_standstill"),
         ("hung holder", "max_standstill"),
+        ("replacement", "max_standstill"),
         ("hung", "max_running"),
     ],
 )

@@ -28,8 +28,9 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable, is_unreadable, skipping
-from django_backwave.monitoring.reads import backlog, children, lane_waits, locks, unroutable
+from django_backwave.monitoring.reads import backlog, children, key_waits, lane_waits, locks, unroutable
 from django_backwave.monitoring.reads.backlog import Backlog, Counts
+from django_backwave.monitoring.reads.key_waits import KeyWait
 from django_backwave.monitoring.reads.lane_waits import Wait
 from django_backwave.monitoring.reads.movement import Movement
 from django_backwave.store.database import clock
@@ -61,7 +62,7 @@ class Bounds(NamedTuple):
     waiting: int = 10_000  # limited jobs and children of each queue; held and running jobs of all
     dead: int = 10_000  # of each state
     names: int = 200  # the jobs of each queue whose names are looked at
-    children: int = 1_000  # the children whose latches are checked
+    children: int = 1_000  # the children whose latches are checked, and the parents likewise
 
 
 class Figures:
@@ -142,6 +143,11 @@ class Figures:
     def held(self) -> Counter[str]:
         """The leases of each worker."""
         return Counter(each.worker for each in self.holders)
+
+    def count_leases(self, worker: Worker) -> int:
+        """Return how many leases a worker holds, also if there are more running jobs than ``holders`` has."""
+        is_complete = len(self.holders) < self._bounds.waiting
+        return self.held[worker.name] if is_complete else self.leases.filter(worker=worker.name).count()
 
     @cached_property
     def silent(self) -> list[Worker]:
@@ -329,6 +335,14 @@ class Figures:
         if not self._waiting_queues:
             return children.Forgotten([], {})
         return children.forgotten(self.at, most=self._bounds.children, using=self.using)
+
+    @cached_property
+    def key_waits(self) -> list[KeyWait]:
+        """The due replacements that wait for an older job of their key."""
+        if not self._waiting_queues:
+            return []
+        running = (each.id for each in self.holders)
+        return key_waits.find(running, self.at, most_parents=self._bounds.children, using=self.using)
 
     # Schedules, RabbitMQ and the outbox.
 

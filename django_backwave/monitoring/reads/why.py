@@ -42,7 +42,15 @@ from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.models.readable import skipping
-from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
+from django_backwave.monitoring.reads import (
+    discarded,
+    key_waits,
+    lane_waits,
+    latches,
+    limits,
+    locks,
+    verdicts,
+)
 from django_backwave.monitoring.reads.lane_waits import Cause
 from django_backwave.monitoring.reads.movement import Movement
 from django_backwave.reasons import Answer, Reason
@@ -170,7 +178,7 @@ class _Inquiry:
 
     def _verdict(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        moves = partial(Movement(self.at, self.using).of_queue, job.queue)
+        moves = partial(self._movement.of_queue, job.queue)
         is_long, since = partial(verdicts.is_too_long, job.queue), seconds_between(job.enqueued_at, self.at)
         if job.name in verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
             yield reason(verdicts.PUT_OFF[job.name], seconds=since)
@@ -189,6 +197,10 @@ class _Inquiry:
 
     def _is_past(self, instant: datetime | None) -> bool:
         return instant is not None and to_utc(instant) <= self.at
+
+    @cached_property
+    def _movement(self) -> Movement:
+        return Movement(self.at, self.using)
 
     @cached_property
     def _workers(self) -> list[Worker]:
@@ -299,13 +311,23 @@ class _Inquiry:
 
     def _waiting(self) -> Iterable[Reason]:
         if found := latches.why_waiting(self.job, self.at, using=self.using):
-            return found if self._workers else [*found, reason("no-worker")]
+            return [*found, *self._behind_key()] if self._workers else [*found, reason("no-worker")]
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
         if moved.exists():
             return [reason("after-untold", seconds=0.0)]
         if relatives.of(self.job.pk, Side.PARENTS, with_order=True, using=self.using).exists():
             return [reason("after-untold/stranded", seconds=0.0)]
         return [reason("waiting")]
+
+    def _behind_key(self) -> Iterator[Reason]:
+        """Say that a replacement has waited too long for an older job of its key, unless it is paused."""
+        waits = key_waits.of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
+        if not waits or any(self._pauses()):
+            return
+        for wait in waits:
+            moves = self._movement.of_older_job(wait.older_id, wait.queue, wait.age)
+            if verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+                yield wait.reason()
 
     # Running.
 
@@ -419,17 +441,22 @@ class _Inquiry:
         live = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
         columns = ("id", "worker", "name", "started_at")
         leases = list(live.values_list(*columns, named=True)[:MOST_COUNTED])
-        if busy := verdicts.slots_busy(self._able, leases, self.at):
+        seconds = seconds_between(self.job.due_at, self.at)
+        stalled = () if self._movement.of_queue(self.job.queue, seconds) else self._movement.stalled
+        if busy := verdicts.slots_busy(self._able, leases, self.at, stalled=stalled):
             yield busy
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
         targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
         skipped = {name for target in targets for name in discovery.names_of(target)}
         ahead = queues.ahead_of(self.job, skipped, most=MOST_COUNTED, at=self.at, using=self.using)
-        seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:
             yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
-        elif not busy and seconds < SOON and not ahead.more:
+        is_explained = bool(busy or ahead.value)
+        is_strict = any(each.queues_before(self.job.queue) for each in self._able)  # saves others the reads
+        if is_strict and (preferred := self._movement.preferred_to(self.job.queue)):
+            yield reason("strict-order", queue=preferred)
+        elif not is_explained and seconds < SOON and not ahead.more:
             yield reason("any-moment")
-        elif not busy:
+        elif not is_explained:
             names = sorted(each.name for each in self._able)
             yield reason("not-known", workers=names[:MOST_NAMED], seconds=seconds)

@@ -1,0 +1,102 @@
+"""Reads the replacements that are due, and wait for an older job of their key.
+
+The reads start from the older jobs, because millions of other children may wait in the same index.
+"""
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from itertools import batched
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import OuterRef, QuerySet, Subquery
+
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.instants import to_utc
+from django_backwave.base.wordings import reason
+from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
+from django_backwave.core.states import UNFINISHED
+from django_backwave.models import Job, Key, Latch
+from django_backwave.reasons import Reason
+from django_backwave.store.latches import rows
+
+
+class KeyWait(NamedTuple):
+    """A replacement, and the seconds for which it has been due behind the job ``older_id``."""
+
+    job_id: UUID
+    queue: str
+    name: str
+    older_id: UUID
+    age: float
+
+    def reason(self) -> Reason:
+        """Return the sentence for this wait. It leaves out the key, which is made of arguments."""
+        return reason("behind-key", name=self.name, job=str(self.older_id), seconds=self.age)
+
+
+def find(running: Iterable[UUID], at: datetime, *, most_parents: int, using: str) -> list[KeyWait]:
+    """Return the waits behind these running jobs, and behind the oldest jobs that have children."""
+    # A job with children keeps its retries, so its replacement also waits between its attempts.
+    parents = Job.objects.using(using).filter(latching=BLOCKING).order_by("pk").values_list("pk", flat=True)
+    older_ids = {*running, *parents[:most_parents]}
+    return [
+        wait
+        for batch in batched(older_ids, rows.BATCH)
+        for wait in _waits(_order_marks(using).filter(parent_id__in=batch), at, using)
+    ]
+
+
+def of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
+    """Return the waits of one job."""
+    return _waits(_order_marks(using).filter(child_id=job_id), at, using)
+
+
+def _order_marks(using: str) -> QuerySet[Latch]:
+    """Return the latches that mark a pair as two generations of a key: see ``store/latches/order.py``."""
+    return Latch.objects.using(using).filter(ended_as=BY_HAND, if_failed=ORDER)
+
+
+def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
+    shut = rows.shut(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
+    holding: Any = marks.alias(
+        shut=Subquery(shut.values("pk")[:1]),
+        older_state=rows.column_of("parent_id"),
+        state=rows.column_of("child_id"),
+    ).filter(shut__isnull=False, older_state__in=UNFINISHED, state__in=UNFINISHED)
+    holding = holding.annotate(older_start=rows.column_of("parent_id", "started_at"))
+    pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: rows.BATCH])
+    if not pairs:
+        return []
+    jobs = _due_replacements([job_id for job_id, _, _ in pairs], at, using)
+    undelayed = _enqueued_without_delay(jobs.values(), using)
+    waits = []
+    for job_id, older_id, older_start in pairs:
+        if job := jobs.get(job_id):
+            since = to_utc(job.due_at)
+            # Each further "replace" sets due_at anew, so a busy key would never seem to have waited.
+            if job_id in undelayed and older_start is not None:
+                since = min(since, max(to_utc(job.enqueued_at), to_utc(older_start)))
+            waits.append(KeyWait(job_id, job.queue, job.name, older_id, seconds_between(since, at)))
+    return waits
+
+
+def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
+    # The conditions are not in the query, where they could lead a planner to the index of all waiting jobs.
+    jobs = rows.jobs(job_ids, using).only("queue", "name", "key", "enqueued_at", "due_at", "expires_at")
+    return {
+        job.pk: job
+        for job in jobs
+        if to_utc(job.due_at) <= at and (job.expires_at is None or at < to_utc(job.expires_at))
+    }
+
+
+def _enqueued_without_delay(jobs: Iterable[Job], using: str) -> set[UUID]:
+    """Return the jobs whose latest enqueue had no ``run_after`` in the future."""
+    by_key = {Key.id_of(job.queue, job.key or ""): job for job in jobs}
+    written = Key.objects.using(using).filter(pk__in=by_key).values_list("pk", "written_at")
+    return {
+        by_key[key_id].pk
+        for key_id, written_at in written
+        if written_at is not None and to_utc(by_key[key_id].due_at) <= to_utc(written_at)
+    }
