@@ -1,5 +1,6 @@
 """Decides which findings are news. Instants are seconds since the epoch."""
 
+import re
 from ast import literal_eval
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -26,6 +27,7 @@ class Finding(NamedTuple):
     was_gone: bool = False  # the last look has not found it
     number: int | None = None  # of jobs or attempts
     queues_used: Sequence[str] = ()  # by the jobs that the project's function enqueued when it was told
+    at_least: bool = False  # ``number`` is a lower bound
 
 
 #: By a key that doesn't change with counts and ages.
@@ -33,32 +35,67 @@ type Findings = Mapping[str, Finding]
 
 
 def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
-    """Return a finding's key. Earlier releases write the same."""
+    """Return a finding's key, which ``about`` can parse."""
+    return repr(_plain((database, rule, queue, subject)))
+
+
+def former_key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
+    """Return the key that 0.4 and 0.5 write. It differs if a name is the member of an enum."""
     return repr((database, rule, queue, subject))
+
+
+def _plain(value: object) -> object:
+    """Return a value whose ``repr`` is a literal, also for a subclass of ``str`` with its own ``__str__``."""
+    if isinstance(value, tuple):
+        return tuple(map(_plain, value))
+    if isinstance(value, str):
+        return str.__str__(value)
+    return value if value is None else str(value)
 
 
 def about(key: str) -> tuple[str, str | None, Any]:
     """Return the rule, the queue and the subject in a key."""
-    _, rule, queue, subject = literal_eval(key)
+    try:
+        _, rule, queue, subject = literal_eval(key)
+    except (SyntaxError, ValueError):  # a former key with an enum's member: only its rule can be read
+        match = re.search(r", '([a-z-]*)', ", key)
+        rule, queue, subject = match and match[1], None, None
     return rule or "database-away", queue, subject
 
 
+def with_current_keys(kept: Findings, current_keys: Mapping[str, str]) -> Findings:
+    """Move findings from their former keys, so that what was reported is neither new nor resolved."""
+    renamed: dict[str, Finding] = {}
+    for stored_key, finding in kept.items():
+        key = current_keys.get(stored_key, stored_key)
+        # Workers of two releases may have stored both keys. The finding that was reported wins.
+        if key not in renamed or renamed[key].told_at is None:
+            renamed[key] = finding
+    return renamed
+
+
 class Unread(NamedTuple):
-    """The databases that a look could not read, and those with more dead letters than it reads."""
+    """The databases that a look could not read, and those with more dead letters than it reads.
+
+    ``rules`` has the database and the name of each rule whose check has raised an exception.
+    """
 
     databases: set[str]
     dead_letters: set[str]
+    rules: set[tuple[str, str]]
 
-    def may_hide(self, finding: Finding) -> bool:
+    def may_hide(self, key: str, finding: Finding) -> bool:
         """Whether the look says nothing about a finding that it lacks."""
         where = finding.database
+        if (where, about(key)[0]) in self.rules:
+            return True
         return where in self.databases or (bool(finding.last_death) and where in self.dead_letters)
 
 
 def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_once: bool) -> Findings:
     """Add a look to the findings. ``at_once``: don't wait for another look to confirm them."""
     found = {
-        key: each._replace(last_seen=now) if unread.may_hide(each) else each._replace(was_gone=True)
+        key: each._replace(last_seen=now) if unread.may_hide(key, each) else each._replace(was_gone=True)
         for key, each in kept.items()
         if each.is_news or each.told_at is not None
     }

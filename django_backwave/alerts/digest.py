@@ -14,7 +14,16 @@ MOST_LISTED = 10
 
 
 #: The rules whose subject is a job name, or a job name and an error.
-_OF_A_NAME = {"given-up", "failing", "unserved-name", "unroutable", "no-progress", "slot-kept", "paused"}
+_OF_A_NAME = {
+    "given-up",
+    "failing",
+    "behind-key",
+    "unserved-name",
+    "unroutable",
+    "no-progress",
+    "slot-kept",
+    "paused",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +31,8 @@ class Problem:
     """One line of a digest. ``key`` stays the same until it is resolved.
 
     It is "new" again if it has more dead letters. ``rule`` names a rule of ``monitoring/rules.py``, or is
-    "database-away". ``count``: the jobs of "given-up" and "held", or the attempts of "failing".
+    "database-away" or "rule-failed". ``count``: the jobs of "given-up" and "held", or the attempts of
+    "failing". ``at_least``: counting has stopped at a bound, so there may be more.
     """
 
     key: str
@@ -34,6 +44,7 @@ class Problem:
     count: int | None
     text: str
     link: str
+    at_least: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +101,7 @@ def _problem(key: str, finding: Finding, now: float) -> Problem:
         count=finding.number,
         text=finding.text,
         link=finding.url,
+        at_least=finding.at_least,
     )
 
 

@@ -4,6 +4,7 @@ import json
 import logging
 import threading
 from datetime import timedelta
+from enum import Enum, StrEnum
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from logging.handlers import QueueHandler, QueueListener
 from queue import Queue
@@ -12,14 +13,17 @@ from unittest import mock
 import django
 import pytest
 from django.core.management import CommandError, call_command
+from django.db.models import TextChoices
 from django.utils.log import AdminEmailHandler
 
 from django_backwave import operations
 from django_backwave.alerts import job_mails, look, store
+from django_backwave.amqp import receivers
 from django_backwave.checks import check_alerts, check_settings
 from django_backwave.compat import tasks_logger
 from django_backwave.core.latches import BLOCKING, HOLD
 from django_backwave.models import Alert, Job, Latch
+from django_backwave.monitoring import rules
 from django_backwave.monitoring.reads import figures
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo
@@ -146,6 +150,71 @@ def test_findings_are_stored_as_0_4_stores_them(inbox, clock):
     assert json.loads(Alert.objects.get().findings)[key][:10] == [*old[:9], True]
     [digest] = inbox.minutes(5)
     assert [(each.rule, each.queue, each.state) for each in digest.problems] == [("late", "mail", "resolved")]
+
+
+BROKER_QUEUES = [
+    StrEnum("Modern", {"PAYMENTS": "payments"}).PAYMENTS,
+    Enum("Mixed", {"PAYMENTS": "payments"}, type=str).PAYMENTS,
+    TextChoices("Choices", {"PAYMENTS": "payments"}).PAYMENTS,
+]
+
+
+@pytest.fixture(params=BROKER_QUEUES, ids=lambda member: type(member).__name__)
+def broker_queue(request, inbox, settings, monkeypatch):
+    settings.BACKWAVE |= {"RABBITMQ": {}}
+    monkeypatch.setattr(receivers, "_receivers", {request.param: mock.Mock(database="default")})
+    return request.param
+
+
+def store_as_0_5(broker_queue, clock, *, is_told):
+    at = clock.now.timestamp()
+    old = ["default", "No consumer.", "", at, at, 0.0, False, not is_told, at if is_told else None, False]
+    key = repr(("default", "no-consumer", None, broker_queue))
+    Alert.objects.create(pk=1, findings=json.dumps({key: old}))
+
+
+def states(digest):
+    return sorted((each.rule, each.state) for each in digest.problems)
+
+
+def test_a_broker_queue_may_be_named_by_an_enum(inbox, broker_queue, clock):
+    [digest] = inbox.minutes(2)
+    assert digest.subject.endswith("subscribed to the broker queue payments.")
+    assert digest.problems[0].key == repr(("default", "no-consumer", None, "payments"))
+
+    dead(now=clock.now)
+    assert list(map(states, inbox.minutes())) == [[("given-up", "new"), ("no-consumer", "open")]]
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_a_problem_that_was_stored_under_an_enum_is_told_once(inbox, broker_queue, clock, is_told):
+    store_as_0_5(broker_queue, clock, is_told=is_told)
+
+    assert list(map(states, inbox.minutes(7))) == ([] if is_told else [[("no-consumer", "new")]])
+
+
+def test_a_problem_that_was_stored_under_an_enum_is_resolved(inbox, broker_queue, clock, monkeypatch):
+    store_as_0_5(broker_queue, clock, is_told=True)
+    monkeypatch.setattr(receivers, "_receivers", {})
+
+    assert list(map(states, inbox.minutes(6))) == [[("no-consumer", "resolved")]]
+    assert Alert.objects.get().findings == "{}"
+
+
+@pytest.mark.parametrize("error", [RuntimeError, ValueError])
+def test_a_rule_that_raises_silences_no_other_and_resolves_nothing(inbox, clock, caplog, error):
+    ready(queue="default"), operations.pause(queue="mail")
+    assert list(map(states, inbox.minutes(4))) == [[("late", "new")]]
+    broken = rules.RULES["late"]._replace(find=mock.Mock(side_effect=error("s3cret")))
+
+    with mock.patch.dict(rules.RULES, late=broken):
+        clock.advance(hours=1)
+        [digest] = inbox.minutes(7)
+
+    assert states(digest) == [("late", "open"), ("paused", "new"), ("rule-failed", "new")]
+    assert f"The rule late can't be checked: {error.__name__}." in digest.text
+    assert ("s3cret" in repr(digest), "action=rule_failed" in caplog.text) == (False, True)
+    assert ("rule-failed", "resolved") in states(inbox.minutes(6)[0])
 
 
 def test_children_get_a_line_of_their_own_only_behind_a_cancelled_job(inbox):
@@ -275,6 +344,26 @@ def test_admins_get_the_mail_once_there_are_any(inbox, settings, mailoutbox):
     assert [(each.to, "ValueError" in each.body) for each in mailoutbox] == [(["ada@example.com"], True)]
 
 
+@pytest.mark.parametrize(
+    "admins",
+    [
+        ["a@example.com", "b@example.com"],
+        [("A", "a@example.com"), ("B", "b@example.com")],
+        ("a@example.com", ["B", "b@example.com"]),
+    ],
+    ids=["addresses", "pairs", "both"],
+)
+def test_admins_may_have_the_form_of_any_django_version(inbox, settings, mailoutbox, admins):
+    settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL}, admins
+    settings.SERVER_EMAIL, settings.EMAIL_SUBJECT_PREFIX = "shop@example.com", "[Shop] "
+    dead()
+    inbox.minutes()
+
+    [mail] = mailoutbox
+    assert (mail.from_email, mail.to) == ("shop@example.com", ["a@example.com", "b@example.com"])
+    assert (mail.subject.startswith("[Shop] BackWave: 1 job"), check_alerts()) == (True, [])
+
+
 def test_an_async_function_is_awaited(inbox, monkeypatch):
     async def receive(digest):
         inbox(digest)
@@ -336,6 +425,9 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
     [
         ({"ALERT": MAIL, "SITE_URL": "https://a.example"}, ADMINS, ""),
         ({"ALERT": MAIL}, [], "W040"),
+        ({"ALERT": MAIL}, "ada@example.com", "W040"),
+        ({"ALERT": MAIL}, [("ada@example.com",)], "W040"),
+        ({"ALERT": MAIL}, [None], "W040"),
         ({"ALERT": MAIL, "SITE_URL": "a.example"}, ADMINS, "E002"),
         ({"THRESHOLDS": {"max_due_age": None, "queues": {"a": {"max_paused": timedelta(1)}}}}, [], ""),
         ({"THRESHOLDS": {"max_due_age": "60"}}, [], ""),
@@ -350,6 +442,28 @@ def test_checks(settings, given, admins, ids):
     settings.BACKWAVE, settings.ADMINS = given, admins
 
     assert " ".join(each.id[-4:] for each in check_settings() + check_alerts()) == ids
+
+
+@pytest.mark.parametrize(
+    ("thresholds", "beginning"),
+    [
+        ({"max_due_age": 60, "max_age": 1}, " has the unknown key 'max_age'."),
+        ({"max_due_age": 60, "max_paused": 0}, "['max_paused'] must be a positive number"),
+        ({"queues": {"a": {}, "b": {"max_age": 1}}}, "['queues']['b'] has the unknown key 'max_age'."),
+        ({"queues": {"a": {"queues": {}}}}, "['queues']['a'] has the unknown key 'queues'."),
+        ({"queues": {"a": {"max_running": "1h"}}}, "['queues']['a']['max_running'] must be a positive"),
+        ({"queues": {"a": 60}}, "['queues']['a'] must be a dict"),
+        ({"queues": ["a"]}, "['queues'] must be a dict"),
+        (60, " must be a dict"),
+    ],
+)
+def test_the_check_names_the_wrong_key_of_the_thresholds(settings, thresholds, beginning):
+    settings.BACKWAVE = {"THRESHOLDS": thresholds}
+
+    [error] = check_settings()
+
+    assert error.id == "django_backwave.E002"
+    assert error.msg.startswith(f"BACKWAVE['THRESHOLDS']{beginning}")
 
 
 def test_a_backend_that_sends_nothing_is_reported(settings):
