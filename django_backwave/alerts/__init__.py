@@ -4,7 +4,7 @@
 - ``survey.py`` collects what needs attention in them.
 - ``decide.py`` says what is news, ``digest.py`` words it, and ``links.py`` finds the admin's pages.
 - ``store/`` lets one process look at a time, and keeps the findings.
-- ``recipients.py`` reads ``ADMINS``, and ``job_mails.py`` holds back the mails about single jobs.
+- ``job_mails.py`` holds back the mails about single jobs.
 """
 
 from django.conf import settings
@@ -12,7 +12,7 @@ from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave.alerts.digest import Digest, Problem
-from django_backwave.alerts.recipients import admin_addresses
+from django_backwave.base.admins import admin_addresses
 
 __all__ = ["Digest", "Problem", "mail_admins"]
 

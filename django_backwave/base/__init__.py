@@ -2,5 +2,5 @@
 
 They are about ``ids.py``, ``instants.py`` and ``durations.py``. ``wordings.py`` has the sentences of
 ``why()``. ``internal_signals.py`` has the signals for ``contrib``, and ``task_receivers.py`` says whether
-anybody receives Django's.
+anybody receives Django's. ``admins.py`` reads the setting ``ADMINS`` for alerts and their system check.
 """
