@@ -39,7 +39,7 @@ RULES = {
     "late": Rule("late", "max_due_age", "late-jobs", findings.late),
     "many-due": Rule("late", "max_due", None, findings.many_due),
     "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.behind_limit),
-    "behind-key": Rule("behind", "max_due_age", "behind-keys", findings.behind_key),
+    "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.behind_key),
     "unsent": Rule("late", "max_due_age", "late-messages", findings.unsent),
     "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.undelivered),
     "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.lapsed),

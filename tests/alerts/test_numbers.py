@@ -79,13 +79,12 @@ def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
 def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatch):
     """The bound is on latches, so it may be reached with fewer jobs than that."""
     monkeypatch.setattr(attention, "MOST_READ", 6)
-    parents = [one(), one()]
-    for _ in range(7):
-        one(parents)
+    parents = [one(), one(), one()]
+    many(3, parents[:2]), many(2, parents[2])
     for parent in parents:
         finish(parent, FATAL)
 
-    assert waiting_because_of(inbox) in ("3+", "4+", "5+", "6+")
+    assert waiting_because_of(inbox) in ("3+", "4+", "5+")
 
 
 def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monkeypatch):

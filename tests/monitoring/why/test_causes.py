@@ -149,6 +149,7 @@ def test_every_code_is_tested():
         *here.parents[1].glob("client/test_outbox*.py"),
         here.parents[1] / "features" / "schedules" / "test_deploys.py",
         here.parent / "test_ways.py",
+        here.parent / "test_movement.py",
     )
     tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
     by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
