@@ -4,9 +4,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_backwave import JobState, Snooze, enqueue_many, job, operations, send_event, why
+from django_backwave import JobState, PreparedEnqueue, Snooze, enqueue_many, job, operations, send_event, why
 from django_backwave.models import Job
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.testing import run_jobs
+from tests.factories import NOW
 
 pytestmark = [pytest.mark.django_db]
 
@@ -120,3 +122,80 @@ def test_a_job_with_steps_goes_on_beside_its_replacement(while_it_runs):
     run_jobs()
 
     assert pushed == [(12, "new"), (10, "old")]
+
+
+@job(key="subscription", on_conflict="replace", unique_for="pending", takes_context=True)
+def renew(context, month, trouble=None):
+    renew.using(run_after=NOW + month * timedelta(days=30)).enqueue(month + 1)
+    if context.attempt == 1 and trouble:
+        raise Snooze(600) if trouble == "snooze" else ConnectionError
+    pushed.append(month)
+
+
+@pytest.mark.parametrize("trouble", ["retry", "snooze"])
+def test_a_job_that_has_enqueued_its_next_run_is_tried_again(clock, trouble):
+    renew.enqueue(1, trouble)
+
+    run_jobs(until=timedelta(days=1), raise_errors=False)
+    assert pushed == [1]
+
+    run_jobs(until=timedelta(days=30))
+    assert pushed == [1, 2]
+
+
+class TestAReplacementThatIsDueLater:
+    @pytest.fixture
+    def old(self, clock):
+        """A job that snoozes for ten minutes at a time."""
+        old = push.enqueue("later")
+        run_jobs()
+        return old
+
+    def test_supersedes_the_older_job_at_its_due_time(self, old, clock):
+        due = clock.now + timedelta(seconds=60)
+        new = push.using(run_after=due, expires=due + timedelta(seconds=60)).enqueue(12)
+
+        assert run_jobs(until=timedelta(seconds=59)) == []
+        assert state_of(old) is JobState.READY
+
+        [run] = run_jobs(until=timedelta(hours=1))
+        assert (run.result.id, run.result.started_at) == (new.id, due)
+        assert state_of(old) is JobState.CANCELLED
+
+    def test_supersedes_it_after_run_now(self, old, clock):
+        new = push.using(run_after=clock.now + timedelta(days=30)).enqueue(12)
+        run_jobs()
+
+        operations.run_now([new.id])
+        run_jobs()
+
+        assert (pushed, state_of(old)) == ([12], JobState.CANCELLED)
+
+    def test_can_be_cancelled_without_harm_to_the_older_job(self, old, clock):
+        new = push.using(run_after=clock.now + timedelta(days=30)).enqueue(12)
+        run_jobs()
+
+        new.cancel()
+
+        assert [run.result.id for run in run_jobs(until=timedelta(minutes=15))] == [old.id]
+
+    def test_leaves_the_older_job_its_time_also_when_it_was_prepared(self, old, clock):
+        text = push.using(run_after=clock.now + timedelta(days=30)).prepare(12).dumps()
+        PreparedEnqueue.loads(text).enqueue()
+
+        assert [run.result.id for run in run_jobs(until=timedelta(minutes=15))] == [old.id]
+
+
+def test_an_expired_replacement_supersedes_nothing(clock):
+    old = push.enqueue("later")
+    run_jobs()
+    push.using(expires=60).enqueue(12)
+
+    # Another worker's sweep of latches may come before the sweep that cancels expired jobs.
+    Sweeper().sweep(using="default", now=clock.now + timedelta(seconds=60))
+
+    assert state_of(old) is JobState.READY
+
+
+def state_of(result):
+    return Job.objects.get(pk=result.id).job_state

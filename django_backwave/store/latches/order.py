@@ -4,16 +4,18 @@ To workers of 0.4 such a latch must look like any other with "run_anyway". So a 
 marks it, with ORDER, which is open from the start. The older job is no parent of the newer one.
 
 An enqueue only writes these latches, because it must not lock a job that runs. The sweep then cancels an
-older job whenever that waits to be tried again, whoever has ended its attempt.
+older job that waits to be tried again, but only once its replacement is due and has not expired. Until then
+the older job keeps its retries: a replacement that is due next month does not do this month's work.
 """
 
 from collections.abc import Collection, Sequence
 from datetime import datetime
 from uuid import UUID
 
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, Expression, OuterRef, Q, QuerySet
 from django.db.models.functions import Coalesce
 
+from django_backwave.base.instants import to_utc
 from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.latches import BY_HAND, ORDER, IfFailed, Parent
 from django_backwave.core.outcome import SUPERSEDED_CAUSE
@@ -41,14 +43,15 @@ def after_older(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
 def make_way(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
     """End the wait for those of these jobs that wait to go on; return whether there were any.
 
-    One with steps goes on beside its replacement. Any other is cancelled, unless it has children, who would
-    be cancelled with it. Jobs that somebody has locked are left to the next sweep.
+    One with steps goes on beside its replacement. Any other is cancelled once its replacement is due, unless
+    it has children, who would be cancelled with it. Jobs that somebody has locked are left to the next sweep.
     """
-    if not job_ids or not (found := _in_the_way(job_ids, using)):
+    at = clock.instant(using, now)
+    if not job_ids or not (found := _in_the_way(job_ids, at, using)):
         return False
     with writing(using):
-        mine = _in_the_way(rows.lock_free(found, using), using)
-        beside, at = _in_steps(mine, using), clock.instant(using, now)
+        mine = _in_the_way(rows.lock_free(found, using), at, using)
+        beside = _in_steps(mine, using)
         latches = rows.shut(using).filter(rows.only_orders(), parent_id__in=beside)
         children = rows.lock_free(list(latches.values_list("child_id", flat=True)), using)
         shut.change(latches.filter(child_id__in=children), using, ended_as=BY_HAND)
@@ -59,7 +62,13 @@ def make_way(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> 
         return bool(children or stale)
 
 
-def _in_the_way(job_ids: Collection[UUID], using: str) -> set[UUID]:
+def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
+    """Return the next due time of a replacement that waits for an older job. No index serves this query."""
+    latches = rows.shut(using).filter(rows.only_orders(), child__state=WAITING, child__due_at__gt=after)
+    return min(map(to_utc, latches.values_list("child__due_at", flat=True)), default=None)
+
+
+def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
     """Return those jobs that have started and wait again, and that need not hold up their replacement."""
     marks = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
     if not (older := set(marks.values_list("parent_id", flat=True))):
@@ -67,10 +76,16 @@ def _in_the_way(job_ids: Collection[UUID], using: str) -> set[UUID]:
     started = rows.jobs(older, using).filter(state__in=PENDING, attempt__gt=Coalesce("unstarted", 0))
     holding = rows.shut(using).alias(state=rows.column_of("child_id")).filter(state=WAITING)
     holding = holding.filter(parent_id=OuterRef("pk"))
-    needless = ~Exists(holding.exclude(rows.only_orders())) | Exists(_steps(using).filter(job=OuterRef("pk")))
-    return set(
-        started.filter(Exists(holding.filter(rows.only_orders())), needless).values_list("pk", flat=True)
-    )
+    replacements, children = holding.filter(rows.only_orders()), holding.exclude(rows.only_orders())
+    runs_beside = Exists(replacements) & Exists(_steps(using).filter(job=OuterRef("pk")))
+    is_superseded = Exists(_due_and_unexpired(replacements, at)) & ~Exists(children)
+    return set(started.filter(runs_beside | is_superseded).values_list("pk", flat=True))
+
+
+def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:
+    """Return those latches whose child could start now if the latch were open."""
+    times = {name: rows.column_of("child_id", name) for name in ("due_at", "expires_at")}
+    return latches.alias(**times).filter(Q(expires_at__isnull=True) | Q(expires_at__gt=at), due_at__lte=at)
 
 
 def _in_steps(job_ids: Collection[UUID], using: str) -> set[UUID]:
