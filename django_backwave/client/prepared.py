@@ -17,6 +17,7 @@ from django_backwave.client.lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.keys import Intent
 from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
 from django_backwave.core.policy import duration
 from django_backwave.core.work import NewJob, from_json, to_json
@@ -106,8 +107,7 @@ class PreparedEnqueue:
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         rest |= {"database": self.database} if self.database else {}
         rest |= {"of_block": True} if self.of_block else {}
-        if self.job.intent and self.job.intent.owner:  # beside the job, so that older releases can load it
-            rest["owner"] = self.job.intent.owner
+        rest |= _intent_extras(self.job.intent) if self.job.intent else {}
         return encode_json(
             {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": to_json(self.job)}
         )
@@ -120,7 +120,7 @@ class PreparedEnqueue:
             version, digest = document["version"], document["digest"]
             job = from_json(UUID(document["id"]), document["job"])
             prepared = cls(
-                job=job._replace(intent=job.intent and job.intent._replace(owner=document.get("owner"))),
+                job=job._replace(intent=job.intent and _with_extras(job.intent, document)),
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
@@ -163,6 +163,17 @@ def of_plain(job: NewJob, backend: str, database: str | None = None) -> Prepared
     seconds = min(DEADLINE, DEADLINE if (kept := _kept()) is None else kept)
     until = made_at(job.id) + timedelta(seconds=seconds)
     return PreparedEnqueue(job=job, backend=backend, until=until, plain=True, database=database)
+
+
+def _intent_extras(intent: Intent) -> dict[str, Any]:
+    """Return the fields that stand beside the job and outside its digest, so that older releases load it."""
+    extras = {"owner": intent.owner, "drops_expiry": intent.drops_expiry}
+    return {name: value for name, value in extras.items() if value}
+
+
+def _with_extras(intent: Intent, document: dict[str, Any]) -> Intent:
+    """Return an intent with the fields that ``_intent_extras`` has written into a document."""
+    return intent._replace(owner=document.get("owner"), drops_expiry=bool(document.get("drops_expiry")))
 
 
 def _kept() -> float | None:

@@ -64,7 +64,8 @@ class Intent(NamedTuple):
     """An enqueue's key and its options. ``names``: the task's job name and aliases.
 
     ``occurrence``: of the schedule that enqueues, in its zone. ``owner``: the model and database of each row
-    that the key is made of, as in ``shop.Order@eu,,shop.Item``. No job stores them, or ``call``.
+    that the key is made of, as in ``shop.Order@eu,,shop.Item``. ``drops_expiry``: a replacement does not
+    inherit the expiry of the job that it replaces. No job stores these, or ``call``.
     """
 
     key: str
@@ -74,6 +75,7 @@ class Intent(NamedTuple):
     occurrence: datetime | None = None
     call: Call | None = None
     owner: str | None = None
+    drops_expiry: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the fields that every release has."""
