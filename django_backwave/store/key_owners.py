@@ -1,23 +1,31 @@
-"""Gives rows of different models or shards keys of their own, although their primary keys are equal.
+"""Gives rows of different models or databases keys of their own, although their primary keys are equal.
 
 A key's text has only the primary key, as stored keys do. So the key's row remembers which model and database
 its first job meant, the *owner*, and another one gets a longer key: ``bill:7`` and ``bill:7|shop.Company``.
 
-A database that is no shard may be a replica, so its rows count as those of "default". Version 0.4 gave them
-longer keys too. Such a *former* key is used for as long as it would prevent a job.
+That happens in two passes. The first tells models and shards apart. A database that is no shard may be a
+replica, so its rows count as those of "default" there. Version 0.4 gave them longer keys too. Such a *former*
+key is used for as long as it would prevent a job.
+
+The second pass tells apart the rows that routers write to different databases. It starts from the key of the
+first, which is all that version 0.5 knows, so both versions find each other's keys. A stored owner has the
+model's name in lower case, as in ``shop.order@acme``, if the routers wrote the row to that database. Earlier
+versions read this as the same model, whereas they would misread any added mark.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from hashlib import blake2b
-from itertools import batched, combinations
+from itertools import batched, combinations, zip_longest
+from uuid import UUID
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.models import Exists, OuterRef, Q
+from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.models import Exists, Model, OuterRef, Q
 
-from django_backwave import conf
+from django_backwave import conf, mistakes
 from django_backwave.core.bounds import KEY_LENGTH
+from django_backwave.core.keys import Intent, Route, Routes
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key
@@ -31,7 +39,7 @@ type Claim = tuple[str, str, str | None, str | None]
 
 
 def told_apart(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[NewJob] | None:
-    """Return the jobs with longer keys where a locked key has another owner; None if that is nowhere."""
+    """Return the jobs with longer keys where a locked key is another model's or shard's, or else None."""
     owners = {(row.queue, row.key): row.owner for row in rows if row.owner}
     if not owners:
         return None
@@ -40,11 +48,27 @@ def told_apart(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using:
         (jobs[place].queue, each.key, each.owner, owners.get((jobs[place].queue, each.key)))
         for place, each in intents.items()
     ]
+    return _with_keys(jobs, dict(zip(intents, keys_for(claims, at, using), strict=True)), using)
+
+
+def routed_apart(jobs: Sequence[NewJob], rows: Sequence[Key], using: str) -> list[NewJob] | None:
+    """Return the jobs with longer keys where a locked key is another routed database's, or else None."""
+    by_text = {(row.queue, row.key): row for row in rows}
+    keys = {
+        place: routed_key(by_text[job.queue, intent.key], intent.owner, intent.routes)
+        for place, job in enumerate(jobs)
+        if (intent := job.intent) and intent.routes
+    }
+    return _with_keys(jobs, keys, using)
+
+
+def _with_keys(jobs: Sequence[NewJob], keys: dict[int, str], using: str) -> list[NewJob] | None:
+    """Give the jobs at these places their keys; return None if that changes none."""
     moved, shared = list(jobs), set()
-    for (place, intent), key in zip(intents.items(), keys_for(claims, at, using), strict=True):
-        if key != intent.key:
+    for place, key in keys.items():
+        if (intent := jobs[place].intent) and key != intent.key:
             shared.add(Key.id_of(jobs[place].queue, intent.key))
-            moved[place] = jobs[place]._replace(intent=intent._replace(key=key, owner=None))
+            moved[place] = jobs[place]._replace(intent=intent._replace(key=key))
     # Without the short key, the next enqueue would take that one, and miss the job that has the long one.
     for ids in batched(shared, BATCH):
         Key.objects.using(using).filter(pk__in=ids, forget_at__isnull=False).update(forget_at=None)
@@ -52,7 +76,7 @@ def told_apart(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using:
 
 
 def keys_for(claims: Sequence[Claim], at: datetime, using: str) -> list[str]:
-    """Return the key that each claim leads to."""
+    """Return the key that each claim leads to in the first pass."""
     usual = [_longer(key, differing(own, stored)) for _, key, own, stored in claims]
     former = [
         {Key.id_of(queue, each): each for each in _former_keys(key, own, stored)}
@@ -85,14 +109,20 @@ def _spellings(owner: str) -> Iterator[str]:
                 )
 
 
-def possible_keys(key: str, owner: str | None) -> list[str]:
+def possible_keys(key: str, owner: str | None, routes: Routes = ()) -> list[str]:
     """Return the keys that an enqueue for this owner may have got."""
     found = [key]
     for spelling in (*_spellings(owner), ",".join(map(_in_its_shard, owner.split(",")))) if owner else ():
-        parts = [each for each in spelling.split(",") if each]
-        others = (",".join(some) for count in range(len(parts)) for some in combinations(parts, count + 1))
-        found += (_longer(key, other) for other in others)
+        found += _with_any_of(key, [each for each in spelling.split(",") if each])
+    routed = [_in(part, route.alias) for part, route in _with_routes(owner, routes) if part and route]
+    found += [longer for each in found for longer in _with_any_of(each, routed)]
     return list(dict.fromkeys(found))
+
+
+def _with_any_of(key: str, parts: Sequence[str]) -> list[str]:
+    """Return the longer key for each selection of an owner's parts."""
+    selections = (some for count in range(len(parts)) for some in combinations(parts, count + 1))
+    return [_longer(key, ",".join(some)) for some in selections]
 
 
 def differing(own: str | None, stored: str | None) -> str:
@@ -125,6 +155,89 @@ def _shard_of(alias: str) -> str:
     if alias in shards or alias not in connections.settings:
         return alias
     return next((each for each in shards if has_the_rows_of(alias, each)), DEFAULT_DB_ALIAS)
+
+
+# Databases that routers choose.
+
+
+def routed_key(row: Key, owner: str | None, routes: Routes) -> str:
+    """Return the key that an owner gets in the second pass, if the first has led to this row."""
+    others = [
+        _in(mine, route.alias)
+        for mine, route, theirs in _in_other_databases(row, owner, routes)
+        if route and _is_no_replica(theirs, route, row.generation)
+    ]
+    return _longer(row.key, ",".join(others))
+
+
+def owner_to_store(intent: Intent, stored: str | None = None) -> str | None:
+    """Return a key's owner after a new generation. The first one stays, and may gain the mark of a route."""
+    if not intent.routes:
+        return stored or intent.owner
+    marked = ",".join(_marked(part, route) for part, route in _with_routes(intent.owner, intent.routes))
+    return marked if not stored or stored.lower() == marked.lower() else stored
+
+
+def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
+    """Log an enqueue that has led to the existing job ``found``, if that may be for another row."""
+    if job.intent is None:
+        return
+    for mine, _, theirs in _in_other_databases(row, job.intent.owner, job.intent.routes):
+        text = (
+            f"An enqueue of {job.name} for a row in the database {_alias_in(mine)!r} was dropped or has "
+            f"replaced the job {found}, because its key was made for a row in {_alias_in(theirs)!r}. If one "
+            'database is a replica of the other, declare that with "TEST": {"MIRROR": ...} in DATABASES. If '
+            "their rows differ, enqueue where a router writes each row to its own database, or put the alias "
+            "into the key."
+        )
+        mistakes.log("shared_key", job.name, text)
+
+
+def _in_other_databases(
+    row: Key, owner: str | None, routes: Routes
+) -> Iterator[tuple[str, Route | None, str]]:
+    """Yield each part with its route and the key's part, unless a router or MIRROR makes them one row."""
+    if not owner or not row.owner or owner == row.owner or owner.count(",") != row.owner.count(","):
+        return
+    for (mine, route), theirs in zip(_with_routes(owner, routes), row.owner.split(","), strict=True):
+        here, there = {_alias_in(mine), (route.alias if route else _alias_in(mine))}, _alias_in(theirs)
+        # An alias that is gone was renamed, so it may well be the same.
+        is_known = mine and theirs and {*here, there} <= connections.settings.keys()
+        if is_known and _primary_address(there) not in map(_primary_address, here):
+            yield mine, route, theirs
+
+
+def _is_no_replica(stored: str, route: Route, generation: int) -> bool:
+    """Whether a part of a stored owner is from a database that is written to, like that of the route."""
+    label = stored.partition("@")[0]
+    try:
+        model: type[Model] = apps.get_model(label)
+    except LookupError:
+        return False
+    if label != model._meta.label:  # it has the mark
+        return True
+    # Without the mark, as in the keys of earlier versions, nothing may hint at a replica. A router that pins
+    # reads to "default" hides its replicas. And a later generation may have been made for this very row.
+    is_tenants_own = route.is_read_there and route.alias != DEFAULT_DB_ALIAS
+    return generation == 1 and is_tenants_own and router.allow_migrate_model(_alias_in(stored), model)
+
+
+def _marked(part: str, route: Route | None) -> str:
+    if not (part and route):
+        return part
+    app_label, _, model_name = part.partition("@")[0].partition(".")
+    return _in(f"{app_label}.{model_name.lower()}", route.alias)
+
+
+def _with_routes(owner: str | None, routes: Routes) -> list[tuple[str, Route | None]]:
+    return [(part or "", route) for part, route in zip_longest((owner or "").split(","), routes)]
+
+
+def _primary_address(alias: str) -> str:
+    return address_of(connections[alias].settings_dict["TEST"].get("MIRROR") or alias)
+
+
+# The texts of owners and keys.
 
 
 def _alias_in(part: str) -> str:

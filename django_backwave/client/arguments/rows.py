@@ -18,6 +18,7 @@ from django.db.models.base import ModelState
 from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import as_stored, shown
+from django_backwave.core.keys import Route
 from django_backwave.exceptions import RowGone
 from django_backwave.store.database.aliases import has_the_rows_of
 
@@ -147,6 +148,27 @@ def owner_of(row: Model) -> str:
         model = model._meta.pk.related_model._meta.concrete_model
     alias = alias_of(row)
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
+
+
+def route_of(row: Model) -> Route | None:
+    """Return the database to which the routers write an instance, or None if they don't say which it is."""
+    own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
+    if for_writes is None:  # any other database could be a replica
+        return Route(own) if own == DEFAULT_DB_ALIAS else None
+    for_reads = _ask_routers("db_for_read", row)
+    if own == for_writes:
+        return Route(own, is_read_there=for_reads == own)
+    # Routers that read from the primary or its mirror don't account for the row's database. The caller may
+    # have taken the row from another tenant, with ``using()``.
+    is_unexplained = for_reads is not None and has_the_rows_of(for_reads, for_writes)
+    involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
+    return None if is_unexplained or involves_shard else Route(for_writes)
+
+
+def _ask_routers(method: str, row: Model) -> str | None:
+    """Return the first router's answer. Django's own lookup would fall back on the instance's database."""
+    methods = (getattr(each, method) for each in router.routers if hasattr(each, method))
+    return next(filter(None, (ask(row.__class__, instance=row) for ask in methods)), None)
 
 
 def spelled_key(row: Model) -> Any:

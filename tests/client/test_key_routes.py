@@ -1,0 +1,237 @@
+"""Rows that the routers write to different databases have different keys, and replicas share one."""
+
+import json
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import pytest
+from django.db import connections
+
+from django_backwave import PreparedEnqueue, enqueue_many, job
+from django_backwave.client.arguments.rows import Reference
+from django_backwave.models import Job, Key
+from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry
+
+pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
+
+tenant = ContextVar("tenant", default=None)
+
+
+@job(key="bill:{order}")
+def bill(order): ...
+
+
+class WritesByTenant:
+    def db_for_write(self, model, **hints):
+        return tenant.get() if model._meta.app_label == "app" else None
+
+
+class ByTenant(WritesByTenant):
+    db_for_read = WritesByTenant.db_for_write
+
+
+class ByTenantWithReplicas(WritesByTenant):
+    def db_for_read(self, model, **hints):
+        return f"{tenant.get()}_replica" if model._meta.app_label == "app" else None
+
+
+class ByTenantWithoutMigrations(ByTenant):
+    def allow_migrate(self, db, app_label, **hints):
+        return not db.endswith("_replica")
+
+
+@pytest.fixture(autouse=True)
+def databases(settings):
+    """Aliases of further databases. An enqueue never connects to the database of an instance."""
+    aliases = ["acme", "globex", "acme_replica", "globex_replica", "default_replica"]
+    given = connections.settings["other"]
+    connections.settings.update({alias: given | {"NAME": alias, "TEST": {}} for alias in aliases})
+    settings.DATABASE_ROUTERS = [ByTenant()]
+    yield
+    for alias in aliases:
+        connections[alias].close()
+        del connections[alias], connections.settings[alias]
+
+
+@contextmanager
+def as_tenant(alias):
+    token = tenant.set(alias)
+    try:
+        yield
+    finally:
+        tenant.reset(token)
+
+
+def row_in(alias, model=Entry):
+    return Reference(model, 1, alias).unread()
+
+
+def enqueue(alias, *, read_from=None, task=bill):
+    """Enqueue row 1 in a tenant's request, or outside any if the alias is None."""
+    with as_tenant(alias):
+        return task.enqueue(row_in(read_from or alias))
+
+
+def as_stored_by_0_5_0(alias, **columns):
+    """Give the plain key the owner that 0.4.0 and 0.5.0 stored, which says nothing of routers."""
+    Key.objects.filter(key="bill:1").update(owner=f"app.Entry@{alias}".removesuffix("@default"), **columns)
+
+
+def drops(caplog):
+    return [message for message in caplog.messages if "kind=shared_key" in message]
+
+
+class TestTenants:
+    @pytest.mark.parametrize("step", [1, -1])
+    def test_each_is_billed_once(self, step, caplog):
+        tenants = ["default", "acme", "globex"][::step]
+
+        first, repeats = ([enqueue(alias) for alias in tenants] for _ in range(2))
+
+        assert [each.created for each in first] == [True] * 3
+        assert [each.id for each in repeats] == [each.id for each in first]
+        assert (first[0].key, first[1].key) == ("bill:1", "bill:1|app.Entry@acme")
+        assert drops(caplog) == []
+
+    @pytest.mark.parametrize("step", [1, -1])
+    def test_the_router_may_leave_the_default_database_to_django(self, step):
+        calls = [(None, "default"), ("acme", "acme")][::step]
+
+        assert [enqueue(alias, read_from=source).created for alias, source in calls] == [True, True]
+
+    def test_a_router_may_go_by_the_instance_also_in_a_batch(self, settings):
+        class ByInstance:
+            def db_for_write(self, model, instance=None, **hints):
+                return instance and instance._state.db
+
+        settings.DATABASE_ROUTERS = [ByInstance()]
+
+        found = enqueue_many(bill, [((row_in(alias),), {}) for alias in ["acme", "globex"] * 2])
+
+        assert [each.created for each in found] == [True, True, False, False]
+
+    def test_also_where_another_model_has_the_plain_key(self):
+        bill.enqueue(row_in("default", Account))
+
+        first, repeats = ([enqueue(alias) for alias in ("acme", "globex", "default")] for _ in range(2))
+
+        assert (first[0].key, Job.objects.count()) == ("bill:1|app.Entry", 4)
+        assert [each.id for each in repeats] == [each.id for each in first]
+
+    def test_a_replacement_leaves_another_tenants_job_alone(self):
+        debounced = bill.using(on_conflict="replace", unique_for="pending")
+
+        found = [enqueue(alias, task=debounced) for alias in ["acme", "globex"] * 2]
+
+        assert [each.id for each in found[2:]] == [each.id for each in found[:2]]
+        assert Job.objects.count() == 2
+
+    @pytest.mark.parametrize("outside", [None, "default"], ids=["no answer", "a fallback"])
+    @pytest.mark.parametrize("first_inside", [True, False])
+    def test_a_repeat_outside_the_tenants_request_is_no_new_work(self, outside, first_inside):
+        calls = ["acme", outside] if first_inside else [outside, "acme"]
+        acme = {enqueue(alias, read_from="acme").id for alias in calls}
+        globex = {enqueue(alias, read_from="globex").id for alias in ("globex", outside)}
+
+        assert (len(acme), len(globex), Job.objects.count()) == (1, 1, 2)
+
+    def test_a_prepared_text_remembers_the_routers_answer(self):
+        texts = []
+        for alias in ("acme", "globex"):
+            with as_tenant(alias):
+                texts.append(bill.prepare(row_in(alias)).dumps())
+
+        assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
+        assert json.loads(texts[1])["owner"] == "app.Entry@globex", "as earlier releases expect it"
+
+    def test_through_the_outbox(self, settings):
+        settings.BACKWAVE = {"DATABASE": "other", "ALLOW_SEPARATE_TRANSACTION": True}
+        for alias in ["acme", "globex"] * 2:
+            enqueue(alias, task=bill.using(outbox="default"))
+
+        run_jobs(database="default")
+
+        assert Job.objects.using("other").count() == 2
+
+    def test_beside_a_shard(self, settings):
+        settings.BACKWAVE = {"SHARDS": ["other"]}
+        at_home = bill.using(database="default")
+
+        found = [enqueue(alias, task=at_home) for alias in ["other", "acme", "globex"] * 2]
+
+        assert [each.created for each in found] == [True] * 3 + [False] * 3
+
+
+class TestReplicas:
+    @pytest.mark.parametrize("router", [ByTenantWithReplicas, WritesByTenant])
+    @pytest.mark.parametrize("suffixes", [("", "_replica"), ("_replica", "")])
+    def test_a_router_says_whose_it_is(self, settings, caplog, router, suffixes):
+        settings.DATABASE_ROUTERS = [router()]
+
+        for alias in ("acme", "globex", "default"):
+            assert [enqueue(alias, read_from=alias + each).created for each in suffixes] == [True, False]
+        assert drops(caplog) == []
+
+    def test_mirror_says_whose_it_is(self, caplog):
+        connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"
+        billed = enqueue("acme")
+
+        assert {enqueue(alias, read_from="acme_replica").id for alias in ("acme", None)} == {billed.id}
+        assert drops(caplog) == []
+
+    @pytest.mark.parametrize("routers", [[], [ByTenant()]], ids=["no router", "a silent router"])
+    def test_if_nothing_says_so_the_drop_is_logged_once(self, settings, caplog, routers):
+        settings.DATABASE_ROUTERS = routers
+        billed = enqueue(None, read_from="acme")
+        enqueue(None, read_from="acme")
+        assert drops(caplog) == []
+
+        found = [enqueue(None, read_from=alias).id for alias in ("globex", "globex", "default")]
+
+        [line] = drops(caplog)
+        assert found == [billed.id] * 3
+        assert all(text in line for text in ("dropped", billed.id, "'acme'", "'globex'", "MIRROR"))
+
+
+class TestStoredKeys:
+    def test_the_first_tenants_key_holds_and_lets_the_second_be_billed(self):
+        billed = enqueue("acme")
+        as_stored_by_0_5_0("acme")
+
+        assert (enqueue("acme").id, enqueue("globex").created) == (billed.id, True)
+
+    def test_the_longer_key_of_0_4_0_holds(self):
+        enqueue("acme")
+        as_stored_by_0_5_0("acme", generation=2)
+        billed = enqueue("globex", task=bill.using(key="bill:1|app.Entry@globex"))
+
+        assert enqueue("globex").id == billed.id
+
+    def test_the_longer_key_of_0_5_0_beside_another_model_holds(self):
+        bill.enqueue(row_in("default", Account))
+        billed = enqueue("acme", task=bill.using(key="bill:1|app.Entry"))
+
+        assert enqueue("acme").id == billed.id
+
+    @pytest.mark.parametrize(
+        ("router", "alias"),
+        [(ByTenantWithReplicas, "acme"), (ByTenantWithoutMigrations, "acme"), (ByTenant, "default")],
+    )
+    def test_a_key_from_what_may_be_a_replica_holds(self, settings, caplog, router, alias):
+        settings.DATABASE_ROUTERS = [router()]
+        billed = enqueue(alias, read_from=f"{alias}_replica")
+        as_stored_by_0_5_0(f"{alias}_replica")
+
+        assert [enqueue(alias, read_from=alias + each).id for each in ("_replica", "")] == [billed.id] * 2
+        assert len(drops(caplog)) == 1
+
+    def test_a_key_that_tenants_may_have_shared_holds_until_its_owners_next_job(self):
+        one_at_a_time = bill.using(unique_for="unfinished")
+        waiting = enqueue("acme", task=one_at_a_time)
+        as_stored_by_0_5_0("acme", generation=2)
+        assert enqueue("globex", task=one_at_a_time).id == waiting.id
+
+        waiting.cancel()
+
+        assert [enqueue(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [True, True]
