@@ -40,7 +40,7 @@ class RunAgainResult(Enum):
     NO_KEY = "no key"  # it has no key, and so there are no generations: nothing was changed
     KEY_BUSY = "key busy"  # a generation of its key is unfinished: nothing was changed
     KEY_TAKEN = "key taken"  # its key belongs to jobs of another name by now: nothing was changed
-    PARENT_GONE = "parent gone"  # a job that it came after has been pruned: nothing was changed
+    PARENT_GONE = "parent gone"  # no longer returned, but programs and pickles of 0.5 may name it
 
 
 class RunAgain(NamedTuple):

@@ -184,6 +184,9 @@ def run_again(
     A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
     steps. The key's window starts again, and ``task_enqueued`` is not sent.
 
+    If a parent is among the jobs, its child's copy waits for its copy. A parent that was pruned or cancelled
+    doesn't keep a copy from running, but reading a pruned one raises ParentPruned.
+
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         actor: Who asks. If given, the change is recorded as an Action.

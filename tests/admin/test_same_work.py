@@ -7,6 +7,7 @@ import pytest
 from django.utils import timezone
 
 from django_backwave import JobState, operations
+from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.admin.by_hand import total
@@ -38,7 +39,7 @@ def test_a_first_start_that_is_still_to_come_is_kept(superuser, way, has_started
 
 
 @pytest.mark.parametrize("way", ["run again", "copy"])
-def test_a_repeated_callback_has_its_parents_or_is_refused(superuser, way):
+def test_a_repeated_callback_has_its_parents_or_fails(superuser, way):
     parents = many(3)
     callback = joined.using(key="sum", after=parents[::-1]).enqueue()
     run_jobs()
@@ -47,11 +48,9 @@ def test_a_repeated_callback_has_its_parents_or_is_refused(superuser, way):
     assert [run.result.output for run in run_jobs()] == [[2, 1, 0]]
 
     Job.objects.filter(pk=parents[0].id).delete()
-    if way == "run again":
-        assert [each.result.name for each in operations.run_again([callback.id]).values()] == ["PARENT_GONE"]
-    else:
-        assert "has been deleted" in told(superuser.post(url("job", "enqueue", callback.id)))[0]
-    assert run_jobs() == []
+    WAYS[way](superuser, callback.id)
+    with pytest.raises(ParentPruned):
+        run_jobs()
 
 
 def test_a_copy_replaces_only_a_job_with_its_parents(superuser):

@@ -21,6 +21,7 @@ from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
 from django_backwave.store.latches import shut
+from django_backwave.store.operate import original
 
 #: The field by which the list's action knows that the question has been answered.
 CONFIRMED = "confirmed"
@@ -80,6 +81,11 @@ def page(
             "Everything that it did is done again, also its finished steps: a customer who was charged is "
             "charged once more."
         )
+        if original.skips_a_parent(job_ids, using=jobs_database()):
+            warning += " " + _(
+                "A parent has not succeeded. Its child runs without its work, unless the parent is run "
+                "again too."
+            )
         button = _("Run again")
     return model_admin.render(
         request,

@@ -98,11 +98,9 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
 
 
 def _kept(source: Job) -> dict[str, Any]:
-    """Return the earliest time and the parents of a copy. Raises InvalidJob."""
+    """Return the earliest time and the parents of a copy."""
     using = jobs_database()
-    for kept in original.for_copies([source.pk], clock.read(using), using=using).values():
-        return kept
-    raise InvalidJob(_("This job can't be copied: a job that it came after has been deleted."))
+    return original.for_copies([source.pk], clock.read(using), using=using)[source.pk]
 
 
 def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
@@ -116,6 +114,8 @@ def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield text % {"key": source.key}
     if source.state in UNFINISHED:
         yield _("That job has not ended, so the work may be done twice.")
+    if original.skips_a_parent([source.pk], using=jobs_database()):
+        yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 
 
 def _command(task: BackWaveTask, form: CallForm, kept: dict[str, Any]) -> Command:

@@ -292,10 +292,6 @@ RUN_AGAIN = Operation(
         RunAgainResult.KEY_TAKEN: gettext_lazy(
             "Nothing was changed: the job's key now belongs to jobs with another name: {job}"
         ),
-        RunAgainResult.PARENT_GONE: gettext_lazy(
-            "Nothing was changed: a job that it came after has been deleted, and its result with it. Enqueue "
-            "the work anew."
-        ),
     },
 )
 
@@ -466,9 +462,6 @@ def _counted(result: Enum, count: int) -> str:
             "%(count)d whose key now belongs to jobs with another name",
             "%(count)d whose keys now belong to jobs with other names",
             count,
-        ),
-        RunAgainResult.PARENT_GONE: ngettext(
-            "%(count)d whose parent has been deleted", "%(count)d whose parents have been deleted", count
         ),
     }
     return texts[result] % {"count": count}

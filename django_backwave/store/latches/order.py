@@ -33,7 +33,7 @@ def after_older(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
     left_out = _in_steps(older, using) | {parent.id for parent in job.after}
     if not (ids := [pk for pk in older if pk not in left_out]):
         return job
-    child = job._replace(after=tuple(map(Parent, ids)), if_failed=IfFailed.RUN_ANYWAY)
+    child = job._replace(after=tuple(map(Parent, ids)), if_failed=IfFailed.RUN_ANYWAY, ended_parents=())
     waits = shut.for_new([child], savepoint=True, using=using)
     marks = (Latch(parent_id=pk, child_id=job.id, if_failed=ORDER, ended_as=BY_HAND) for pk in ids)
     Latch.objects.using(using).bulk_create(marks)
@@ -84,8 +84,10 @@ def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UU
 
 def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:
     """Return those latches whose child could start now if the latch were open."""
-    times = {name: rows.column_of("child_id", name) for name in ("due_at", "expires_at")}
-    return latches.alias(**times).filter(Q(expires_at__isnull=True) | Q(expires_at__gt=at), due_at__lte=at)
+    timed = latches.alias(
+        due_at=rows.column_of("child_id", "due_at"), expires_at=rows.column_of("child_id", "expires_at")
+    )
+    return timed.filter(Q(expires_at__isnull=True) | Q(expires_at__gt=at), due_at__lte=at)
 
 
 def _in_steps(job_ids: Collection[UUID], using: str) -> set[UUID]:

@@ -6,6 +6,7 @@ The row is copied, and no handler is asked: it also works where the code is not 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
+from graphlib import TopologicalSorter
 from typing import Any
 from uuid import UUID
 
@@ -44,22 +45,19 @@ def run_again(
     """Enqueue the work of jobs once more, and return what that did for each one that exists.
 
     If all generations of a job's key have ended, a copy of the job becomes the next one. Of several jobs with
-    one key, only the newest is copied. ``names`` returns a job name's aliases. Joins the caller's
-    transaction, and records an Action for both jobs if ``actor`` is given.
+    one key, only the newest is copied. If a parent is copied too, its child's copy waits for that copy.
+    ``names`` returns a job name's aliases. Joins the caller's transaction, and records an Action for both
+    jobs if ``actor`` is given.
     """
     ids = list(job_ids)
     with locks.holding(keys.ids_of(ids, using=using), using=using):
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)
-        kept = original.for_copies(ids, clock.read(using, now), using=using)
-        results = {old.pk: _result(old, rows.get(_place(old)), busy, kept, names) for old in olds}
+        results = {old.pk: _result(old, rows.get(_place(old)), busy, names) for old in olds}
         allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
-        families = defaultdict[Any, dict[UUID, NewJob]](dict)  # the jobs of an enqueue share their parents
-        for old, new in zip(allowed, _copies(allowed, rows, kept, using), strict=True):
-            families[new.after, new.if_failed][old.pk] = new
         begun: dict[UUID, RunAgain] = {}
-        for news in families.values():
+        for news in _batches(_copies(allowed, rows, clock.read(using, now), using)):
             landed = keys.enqueue(list(news.values()), copies=True, using=using, now=now)
             for pk, end in zip(news, landed, strict=True):
                 begun[pk] = RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
@@ -73,16 +71,13 @@ def _result(
     old: Job,
     row: Key | None,
     busy: Collection[UUID],
-    whole: Collection[UUID],
     names: Callable[[str], frozenset[str]],
 ) -> RunAgainResult:
     if old.key is None:
         return RunAgainResult.NO_KEY
     if row is not None and row.name != old.name and row.name not in names(old.name):
         return RunAgainResult.KEY_TAKEN
-    if old.pk in busy:
-        return RunAgainResult.KEY_BUSY
-    return RunAgainResult.ENQUEUED if old.pk in whole else RunAgainResult.PARENT_GONE
+    return RunAgainResult.KEY_BUSY if old.pk in busy else RunAgainResult.ENQUEUED
 
 
 def _refusals(
@@ -130,24 +125,37 @@ def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]
 # Writes.
 
 
-def _copies(
-    olds: list[Any], rows: dict[Place, Key], kept: dict[UUID, dict[str, Any]], using: str
-) -> list[NewJob]:
-    """Return the jobs that do the same work again. No ``expires`` is copied."""
+def _copies(olds: list[Any], rows: dict[Place, Key], at: datetime, using: str) -> dict[UUID, NewJob]:
+    """Return the jobs that do the same work again, by the originals' ids. No ``expires`` is copied."""
+    copy_ids = dict(zip((old.pk for old in olds), new_ids(len(olds)), strict=True))
+    kept = original.for_copies(list(copy_ids), at, copy_ids=copy_ids, using=using)
     tags: dict[UUID, list[tuple[str, str]]] = {old.pk: [] for old in olds}
     for tag in Tag.objects.using(using).filter(job_id__in=tags).order_by("pk").readable():
         tags[tag.job_id].append((tag.key, tag.value))
-    return [
-        NewJob(
-            id=job_id,
+    return {
+        old.pk: NewJob(
+            id=copy_ids[old.pk],
             backoff=old.backoff,
             tags=tuple(tags[old.pk]),
             intent=_intent(old, rows.get(_place(old))),
             **kept[old.pk],
             **{name: getattr(old, f"stored_{name}") for name in _COPIED},
         )
-        for job_id, old in zip(new_ids(len(olds)), olds, strict=True)
-    ]
+        for old in olds
+    }
+
+
+def _batches(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
+    """Group the copies by their parents, which the jobs of one enqueue must share. Parents come first."""
+    originals = {new.id: pk for pk, new in copies.items()}
+    parents = {
+        pk: [originals[each.id] for each in new.after if each.id in originals] for pk, new in copies.items()
+    }
+    batches = defaultdict[Any, dict[UUID, NewJob]](dict)
+    for pk in TopologicalSorter(parents).static_order():
+        new = copies[pk]
+        batches[new.after, new.if_failed, new.ended_parents][pk] = new
+    return list(batches.values())
 
 
 def _intent(old: Job, row: Key | None) -> Intent:

@@ -1,0 +1,193 @@
+"""A copy waits for the parents that can still succeed, and is never cancelled for an end that came before."""
+
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+
+from django_backwave import GiveUp, JobState, job, operations
+from django_backwave.exceptions import ParentPruned
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.admin.conftest import url
+from tests.admin.test_enqueue import send
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+declined = []
+
+
+@job(key="charge:{order}", unique_for="unfinished")
+def charge(order):
+    if order in declined:
+        raise GiveUp
+    return order
+
+
+@job(key="receipt:{order}", unique_for="unfinished")
+def receipt(order): ...
+
+
+@job(key="report", unique_for="unfinished", takes_context=True)
+def report(context):
+    return [parent.id for parent in context.parents(as_given=True)]
+
+
+@pytest.fixture(autouse=True)
+def nothing_declined():
+    declined.clear()
+
+
+def run_again(*results):
+    """Return the ids of the copies, which must all be enqueued."""
+    answers = operations.run_again([each.id for each in results])
+    assert {each.result.name for each in answers.values()} == {"ENQUEUED"}
+    return [str(answers[UUID(each.id)].job_id) for each in results]
+
+
+@pytest.fixture(params=["run again", "the admin's copy"])
+def copy(request):
+    """A function that copies a job, and returns the copy's result."""
+
+    def copied(result):
+        if request.param == "run again":
+            run_again(result)
+        else:
+            send(request.getfixturevalue("superuser"), url("job", "enqueue", result.id))
+        new = Job.objects.get(key=result.key, generation=result.generation + 1)
+        return result.task.get_result(str(new.pk))
+
+    return copied
+
+
+def succeeded():
+    return [run.result.id for run in run_jobs() if run.outcome == "succeeded"]
+
+
+def prune(result):
+    Job.objects.filter(pk=result.id).delete()
+
+
+class TestAPrunedParent:
+    def test_does_not_matter_to_a_handler_that_never_reads_it(self, copy):
+        paid = charge.enqueue(1)
+        sent = receipt.using(after=paid).enqueue(1)
+        run_jobs()
+        prune(paid)
+
+        for _ in range(2):  # the copy of a copy too
+            sent = copy(sent)
+
+            assert succeeded() == [sent.id]
+            assert sent.parents().counts() == {JobState.SUCCEEDED: 1}
+
+    def test_fails_a_handler_that_reads_it(self, copy):
+        paid = [charge.enqueue(order) for order in (1, 2)]
+        old = report.using(after=paid).enqueue()
+        run_jobs()
+        prune(paid[0])
+
+        copy(old)
+
+        with pytest.raises(ParentPruned, match=paid[0].id):
+            run_jobs()
+
+    def test_does_not_end_the_wait_for_another_parent(self, copy):
+        paid, slow = charge.enqueue(1), charge.using(queue_name="slow").enqueue(2)
+        old = receipt.using(after=[paid, slow]).enqueue(1)
+        run_jobs(queue="default")
+        old.cancel()
+        prune(paid)
+
+        new = copy(old)
+
+        assert run_jobs(queue="default") == []
+        assert succeeded() == [slow.id, new.id]
+
+
+@pytest.mark.parametrize(
+    ("end", "if_failed"),
+    [("cancel", "wait"), ("discard", "wait"), ("dead letter", "cancel"), ("cancel", "run_anyway")],
+)
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_a_parent_that_has_not_succeeded_does_not_cancel_the_copy(copy, end, if_failed, is_pruned):
+    declined.append(1)
+    parent = charge.enqueue(1)
+    old = receipt.using(after=parent, if_failed=if_failed).enqueue(1)
+    if end == "cancel":
+        parent.cancel()
+    run_jobs()
+    if end == "discard":
+        parent.discard(done=False)
+        run_jobs()
+    if is_pruned:
+        prune(parent)
+
+    new = copy(old)
+
+    assert succeeded() == [new.id]
+
+
+def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy):
+    declined.append(1)
+    parent = charge.enqueue(1)
+    old = receipt.using(after=parent).enqueue(1)
+    run_jobs()
+    old.cancel()
+
+    new = copy(old)
+    assert run_jobs() == []
+
+    declined.clear()
+    parent.requeue()
+    assert succeeded() == [parent.id, new.id]
+
+
+@pytest.mark.parametrize("page", ["run_again", "enqueue"])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_the_admin_warns_of_a_run_without_a_parents_work(superuser, page, is_cancelled):
+    parent = charge.enqueue(1)
+    old = receipt.using(after=parent).enqueue(1)
+    if is_cancelled:
+        parent.cancel()
+    run_jobs()
+
+    assert ("has not succeeded" in superuser.get(url("job", page, old.id)).text) is is_cancelled
+
+
+class TestAWorkflowThatIsRunAgain:
+    def test_each_copy_has_the_copies_of_its_parents_in_their_order(self):
+        first = charge.enqueue(1)
+        second, left_out = receipt.using(after=first).enqueue(1), charge.enqueue(2)
+        last = report.using(after=[second, left_out, first], priority=9).enqueue()
+        run_jobs()
+
+        last_copy, second_copy, first_copy = run_again(last, second, first)
+
+        assert succeeded() == [first_copy, second_copy, last_copy]
+        assert report.get_result(last_copy).output == [second_copy, left_out.id, first_copy]
+
+    def test_a_child_may_have_the_lower_id(self):
+        early = receipt.prepare(1)
+        parent = charge.enqueue(1)
+        late = receipt.using(after=parent).prepare(1)
+        child = replace(late, job=late.job._replace(id=early.job.id)).enqueue()
+        run_jobs()
+
+        copies = run_again(parent, child)
+
+        assert succeeded() == copies
+
+    @pytest.mark.parametrize("was_cancelled", [False, True])
+    def test_the_childs_copy_does_not_run_if_the_parents_copy_fails(self, was_cancelled):
+        parent = charge.enqueue(1)
+        child = receipt.using(after=parent).enqueue(1)
+        if was_cancelled:
+            parent.cancel()
+        run_jobs()
+        declined.append(1)
+
+        _, child_copy = run_again(parent, child)
+
+        assert succeeded() == []
+        assert receipt.get_result(child_copy).state is JobState.WAITING
