@@ -200,7 +200,9 @@ def _in_other_databases(
     if not owner or not row.owner or owner == row.owner or owner.count(",") != row.owner.count(","):
         return
     for (mine, route), theirs in zip(_with_routes(owner, routes), row.owner.split(","), strict=True):
-        here, there = {_alias_in(mine), (route.alias if route else _alias_in(mine))}, _alias_in(theirs)
+        here, there = {_alias_in(mine)}, _alias_in(theirs)
+        if route:
+            here.add(route.alias)
         # An alias that is gone was renamed, so it may well be the same.
         is_known = mine and theirs and {*here, there} <= connections.settings.keys()
         if is_known and _primary_address(there) not in map(_primary_address, here):

@@ -68,10 +68,7 @@ def run_again(
 
 
 def _result(
-    old: Job,
-    row: Key | None,
-    busy: Collection[UUID],
-    names: Callable[[str], frozenset[str]],
+    old: Job, row: Key | None, busy: Collection[UUID], names: Callable[[str], frozenset[str]]
 ) -> RunAgainResult:
     if old.key is None:
         return RunAgainResult.NO_KEY
