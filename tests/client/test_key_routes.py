@@ -7,9 +7,9 @@ from contextvars import ContextVar
 import pytest
 from django.db import connections
 
-from django_backwave import PreparedEnqueue, enqueue_many, job
+from django_backwave import PreparedEnqueue, enqueue_many, job, send_event
 from django_backwave.client.arguments.rows import Reference
-from django_backwave.models import Job, Key
+from django_backwave.models import Event, Job, Key
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 
@@ -20,6 +20,10 @@ tenant = ContextVar("tenant", default=None)
 
 @job(key="bill:{order}")
 def bill(order): ...
+
+
+@job(key="fulfil:{order}", takes_context=True, steps=["paid"])
+def fulfil(context, order): ...
 
 
 class WritesByTenant:
@@ -153,6 +157,19 @@ class TestTenants:
         run_jobs(database="default")
 
         assert Job.objects.using("other").count() == 2
+
+    @pytest.mark.parametrize("beside_another_model", [False, True])
+    def test_an_event_reaches_only_the_tenants_own_job(self, beside_another_model):
+        if beside_another_model:
+            fulfil.enqueue(row_in("default", Account))
+        enqueue("acme", task=fulfil)
+
+        with as_tenant("globex"):
+            assert not send_event(fulfil, "paid", for_call={"order": row_in("globex")})
+            own = fulfil.enqueue(row_in("globex"))
+            assert send_event(fulfil, "paid", for_call={"order": row_in("globex")})
+
+        assert str(Event.objects.get().job_id) == own.id
 
     def test_beside_a_shard(self, settings):
         settings.BACKWAVE = {"SHARDS": ["other"]}

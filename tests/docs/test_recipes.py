@@ -20,7 +20,7 @@ from django.test.utils import isolate_apps
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave import JobState, operations, schedules
+from django_backwave import Backoff, JobState, operations, schedules
 from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account, Entry
 from tests.docs.blocks import DOCS, ROOT, blocks
@@ -175,7 +175,7 @@ def test_debounce(recipe, monkeypatch):
 def test_debounce_cancels_a_job_that_waits_for_a_retry(recipe):
     shop = recipe("Debounce")
     shop.search.update.side_effect = [ConnectionError, None, None]
-    shop.reindex.enqueue(7)
+    shop.reindex.using(backoff=Backoff(base=600, cap=600, jitter=0)).enqueue(7)
     run_jobs(raise_errors=False)
 
     shop.product_changed(7)
