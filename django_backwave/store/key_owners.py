@@ -164,25 +164,32 @@ def routed_key(row: Key, owner: str | None, routes: Routes) -> str:
     """Return the key that an owner gets in the second pass, if the first has led to this row."""
     others = [
         _in(mine, route.alias)
-        for mine, route, theirs in _in_other_databases(row, owner, routes)
+        for mine, route, theirs in _in_other_databases(row.owner, owner, routes)
         if route and _is_no_replica(theirs, route, row.generation)
     ]
     return _longer(row.key, ",".join(others))
 
 
 def owner_to_store(intent: Intent, stored: str | None = None) -> str | None:
-    """Return a key's owner after a new generation. The first one stays, and may gain the mark of a route."""
-    if not intent.routes:
-        return stored or intent.owner
+    """Return a key's owner after a new generation. The first one stays, but may gain or lose its mark.
+
+    It loses the mark if the generation may be for another database's row. Otherwise a repeat for that row
+    would get a longer key, and so a second job.
+    """
     marked = ",".join(_marked(part, route) for part, route in _with_routes(intent.owner, intent.routes))
-    return marked if not stored or stored.lower() == marked.lower() else stored
+    if not stored:
+        return marked or None
+    if intent.routes and stored.lower() == marked.lower():
+        return marked
+    doubtful = {theirs for _, _, theirs in _in_other_databases(stored, intent.owner, intent.routes)}
+    return ",".join(_unmarked(part) if part in doubtful else part for part in stored.split(","))
 
 
 def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
     """Log an enqueue that has led to the existing job ``found``, if that may be for another row."""
     if job.intent is None:
         return
-    for mine, _, theirs in _in_other_databases(row, job.intent.owner, job.intent.routes):
+    for mine, _, theirs in _in_other_databases(row.owner, job.intent.owner, job.intent.routes):
         text = (
             f"An enqueue of {job.name} for a row in the database {_alias_in(mine)!r} was dropped or has "
             f"replaced the job {found}, because its key was made for a row in {_alias_in(theirs)!r}. If one "
@@ -194,12 +201,12 @@ def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
 
 
 def _in_other_databases(
-    row: Key, owner: str | None, routes: Routes
+    stored: str | None, owner: str | None, routes: Routes
 ) -> Iterator[tuple[str, Route | None, str]]:
     """Yield each part with its route and the key's part, unless a router or MIRROR makes them one row."""
-    if not owner or not row.owner or owner == row.owner or owner.count(",") != row.owner.count(","):
+    if not owner or not stored or owner == stored or owner.count(",") != stored.count(","):
         return
-    for (mine, route), theirs in zip(_with_routes(owner, routes), row.owner.split(","), strict=True):
+    for (mine, route), theirs in zip(_with_routes(owner, routes), stored.split(","), strict=True):
         here, there = {_alias_in(mine)}, _alias_in(theirs)
         if route:
             here.add(route.alias)
@@ -225,10 +232,19 @@ def _is_no_replica(stored: str, route: Route, generation: int) -> bool:
 
 
 def _marked(part: str, route: Route | None) -> str:
+    """Return a part with the mark that the routers write its row to that database: a lower-case model."""
     if not (part and route):
         return part
     app_label, _, model_name = part.partition("@")[0].partition(".")
     return _in(f"{app_label}.{model_name.lower()}", route.alias)
+
+
+def _unmarked(part: str) -> str:
+    """Return a part with the model's name spelled as its class."""
+    try:
+        return _in(apps.get_model(part.partition("@")[0])._meta.label, _alias_in(part))
+    except LookupError:  # the model was renamed, so its mark is never read
+        return part
 
 
 def _with_routes(owner: str | None, routes: Routes) -> list[tuple[str, Route | None]]:

@@ -140,6 +140,16 @@ class TestTenants:
 
         assert (len(acme), len(globex), Job.objects.count()) == (1, 1, 2)
 
+    def test_a_job_made_outside_the_request_under_another_tenants_key_prevents_a_repeat(self):
+        one_at_a_time = bill.using(unique_for="unfinished")
+        enqueue("acme", task=one_at_a_time).cancel()
+        waiting = enqueue(None, read_from="globex", task=one_at_a_time)
+
+        assert enqueue("globex", task=one_at_a_time).id == waiting.id
+
+        waiting.cancel()
+        assert [enqueue(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [True, True]
+
     def test_a_prepared_text_remembers_the_routers_answer(self):
         texts = []
         for alias in ("acme", "globex"):
