@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 import pytest
-from django.db import connections
+from django.db import OperationalError, connections
 
 from django_backwave import PreparedEnqueue, enqueue_many, job, send_event
 from django_backwave.client.arguments.rows import Reference
@@ -199,6 +199,17 @@ class TestReplicas:
         for alias in ("acme", "globex", "default"):
             assert [enqueue(alias, read_from=alias + each).created for each in suffixes] == [True, False]
         assert drops(caplog) == []
+
+    def test_an_enqueue_does_not_need_one_that_is_up(self, settings):
+        class FindsItsReplicaDown(WritesByTenant):
+            def db_for_read(self, model, **hints):
+                if model is Entry:
+                    raise OperationalError("connection refused")
+
+        settings.DATABASE_ROUTERS = [FindsItsReplicaDown()]
+
+        assert [enqueue(alias).created for alias in ("acme", "globex", "acme")] == [True, True, False]
+        assert not enqueue("acme", read_from="acme_replica").created
 
     def test_mirror_says_whose_it_is(self, caplog):
         connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"

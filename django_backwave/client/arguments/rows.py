@@ -155,7 +155,11 @@ def route_of(row: Model) -> Route | None:
     own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
     if for_writes is None:  # any other database could be a replica
         return Route(own) if own == DEFAULT_DB_ALIAS else None
-    for_reads = _ask_routers("db_for_read", row)
+    try:
+        for_reads = _ask_routers("db_for_read", row)
+    except Exception:
+        # A router may probe its replicas. An enqueue reads no row, so their outage must not fail it.
+        return Route(own) if own == for_writes else None
     if own == for_writes:
         return Route(own, is_read_there=for_reads == own)
     # Routers that read from the primary or its mirror don't account for the row's database. The caller may
