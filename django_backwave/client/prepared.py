@@ -17,7 +17,7 @@ from django_backwave.client.lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.keys import Intent, Route
+from django_backwave.core.keys import Intent
 from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
 from django_backwave.core.policy import duration
 from django_backwave.core.work import NewJob, from_json, to_json
@@ -167,7 +167,11 @@ def of_plain(job: NewJob, backend: str, database: str | None = None) -> Prepared
 
 def _intent_extras(intent: Intent) -> dict[str, Any]:
     """Return the fields that stand beside the job and outside its digest, so that older releases load it."""
-    extras = {"owner": intent.owner, "routes": intent.routes, "drops_expiry": intent.drops_expiry}
+    extras = {
+        "owner": intent.owner,
+        "write_aliases": intent.write_aliases,
+        "drops_expiry": intent.drops_expiry,
+    }
     return {name: value for name, value in extras.items() if value}
 
 
@@ -175,7 +179,7 @@ def _with_extras(intent: Intent, document: dict[str, Any]) -> Intent:
     """Return an intent with the fields that ``_intent_extras`` has written into a document."""
     return intent._replace(
         owner=document.get("owner"),
-        routes=tuple(each and Route(*each) for each in document.get("routes", ())),
+        write_aliases=tuple(document.get("write_aliases", ())),
         drops_expiry=bool(document.get("drops_expiry")),
     )
 

@@ -60,24 +60,17 @@ class Call(NamedTuple):
     until: datetime
 
 
-class Route(NamedTuple):
-    """The database to which the routers write a row. ``is_read_there``: they use no replica for it."""
-
-    alias: str
-    is_read_there: bool = False
-
-
-#: A route for each part of a key's owner, or None where the routers don't say.
-type Routes = tuple[Route | None, ...]
+#: For each part of a key's owner, the alias to which the routers write its row, or None if they don't say.
+type WriteAliases = tuple[str | None, ...]
 
 
 class Intent(NamedTuple):
     """An enqueue's key and its options. ``names``: the task's job name and aliases.
 
     ``occurrence``: of the schedule that enqueues, in its zone. ``owner``: the model and database of each row
-    that the key is made of, as in ``shop.Order@eu,,shop.Item``. ``routes``: where the routers write these
-    rows; empty if they say nothing. ``drops_expiry``: a replacement does not inherit the expiry of the job
-    that it replaces. No job stores these, or ``call``.
+    that the key is made of, as in ``shop.Order@eu,,shop.Item``. ``write_aliases``: where the routers write
+    these rows; empty if they say nothing. ``drops_expiry``: a replacement does not inherit the expiry of the
+    job that it replaces. No job stores these, or ``call``.
     """
 
     key: str
@@ -87,7 +80,7 @@ class Intent(NamedTuple):
     occurrence: datetime | None = None
     call: Call | None = None
     owner: str | None = None
-    routes: Routes = ()
+    write_aliases: WriteAliases = ()
     drops_expiry: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -20,12 +20,12 @@ from itertools import batched, combinations, zip_longest
 from uuid import UUID
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections, router
-from django.db.models import Exists, Model, OuterRef, Q
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.models import Exists, OuterRef, Q
 
 from django_backwave import conf, mistakes
 from django_backwave.core.bounds import KEY_LENGTH
-from django_backwave.core.keys import Intent, Route, Routes
+from django_backwave.core.keys import Intent, WriteAliases
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key
@@ -55,9 +55,9 @@ def routed_apart(jobs: Sequence[NewJob], rows: Sequence[Key], using: str) -> lis
     """Return the jobs with longer keys where a locked key is another routed database's, or else None."""
     by_text = {(row.queue, row.key): row for row in rows}
     keys = {
-        place: routed_key(by_text[job.queue, intent.key], intent.owner, intent.routes)
+        place: routed_key(by_text[job.queue, intent.key], intent.owner, intent.write_aliases)
         for place, job in enumerate(jobs)
-        if (intent := job.intent) and intent.routes
+        if (intent := job.intent) and intent.write_aliases
     }
     return _with_keys(jobs, keys, using)
 
@@ -109,12 +109,16 @@ def _spellings(owner: str) -> Iterator[str]:
                 )
 
 
-def possible_keys(key: str, owner: str | None, routes: Routes = ()) -> list[str]:
+def possible_keys(key: str, owner: str | None, write_aliases: WriteAliases = ()) -> list[str]:
     """Return the keys that an enqueue for this owner may have got."""
     found = [key]
     for spelling in (*_spellings(owner), ",".join(map(_in_its_shard, owner.split(",")))) if owner else ():
         found += _with_any_of(key, [each for each in spelling.split(",") if each])
-    routed = [_in(part, route.alias) for part, route in _with_routes(owner, routes) if part and route]
+    routed = [
+        _in(part, write_alias)
+        for part, write_alias in _with_write_aliases(owner, write_aliases)
+        if part and write_alias
+    ]
     found += [longer for each in found for longer in _with_any_of(each, routed)]
     return list(dict.fromkeys(found))
 
@@ -160,12 +164,12 @@ def _shard_of(alias: str) -> str:
 # Databases that routers choose.
 
 
-def routed_key(row: Key, owner: str | None, routes: Routes) -> str:
+def routed_key(row: Key, owner: str | None, write_aliases: WriteAliases) -> str:
     """Return the key that an owner gets in the second pass, if the first has led to this row."""
     others = [
-        _in(mine, route.alias)
-        for mine, route, theirs in _in_other_databases(row.owner, owner, routes)
-        if route and _is_no_replica(theirs, route, row.generation)
+        _in(mine, write_alias)
+        for mine, write_alias, theirs in _in_other_databases(row.owner, owner, write_aliases)
+        if write_alias and _is_marked(theirs)
     ]
     return _longer(row.key, ",".join(others))
 
@@ -176,12 +180,15 @@ def owner_to_store(intent: Intent, stored: str | None = None) -> str | None:
     It loses the mark if the generation may be for another database's row. Otherwise a repeat for that row
     would get a longer key, and so a second job.
     """
-    marked = ",".join(_marked(part, route) for part, route in _with_routes(intent.owner, intent.routes))
+    marked = ",".join(
+        _marked(part, write_alias)
+        for part, write_alias in _with_write_aliases(intent.owner, intent.write_aliases)
+    )
     if not stored:
         return marked or None
-    if intent.routes and stored.lower() == marked.lower():
+    if intent.write_aliases and stored.lower() == marked.lower():
         return marked
-    doubtful = {theirs for _, _, theirs in _in_other_databases(stored, intent.owner, intent.routes)}
+    doubtful = {theirs for _, _, theirs in _in_other_databases(stored, intent.owner, intent.write_aliases)}
     return ",".join(_unmarked(part) if part in doubtful else part for part in stored.split(","))
 
 
@@ -189,7 +196,7 @@ def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
     """Log an enqueue that has led to the existing job ``found``, if that may be for another row."""
     if job.intent is None:
         return
-    for mine, _, theirs in _in_other_databases(row.owner, job.intent.owner, job.intent.routes):
+    for mine, _, theirs in _in_other_databases(row.owner, job.intent.owner, job.intent.write_aliases):
         text = (
             f"An enqueue of {job.name} for a row in the database {_alias_in(mine)!r} was dropped or has "
             f"replaced the job {found}, because its key was made for a row in {_alias_in(theirs)!r}. If one "
@@ -201,42 +208,34 @@ def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
 
 
 def _in_other_databases(
-    stored: str | None, owner: str | None, routes: Routes
-) -> Iterator[tuple[str, Route | None, str]]:
-    """Yield each part with its route and the key's part, unless a router or MIRROR makes them one row."""
+    stored: str | None, owner: str | None, write_aliases: WriteAliases
+) -> Iterator[tuple[str, str | None, str]]:
+    """Yield each part, its write alias and the key's part, unless a router or MIRROR makes them one row."""
     if not owner or not stored or owner == stored or owner.count(",") != stored.count(","):
         return
-    for (mine, route), theirs in zip(_with_routes(owner, routes), stored.split(","), strict=True):
+    for (mine, write_alias), theirs in zip(
+        _with_write_aliases(owner, write_aliases), stored.split(","), strict=True
+    ):
         here, there = {_alias_in(mine)}, _alias_in(theirs)
-        if route:
-            here.add(route.alias)
+        if write_alias:
+            here.add(write_alias)
         # An alias that is gone was renamed, so it may well be the same.
         is_known = mine and theirs and {*here, there} <= connections.settings.keys()
         if is_known and _primary_address(there) not in map(_primary_address, here):
-            yield mine, route, theirs
+            yield mine, write_alias, theirs
 
 
-def _is_no_replica(stored: str, route: Route, generation: int) -> bool:
-    """Whether a part of a stored owner is from a database that is written to, like that of the route."""
-    label = stored.partition("@")[0]
-    try:
-        model: type[Model] = apps.get_model(label)
-    except LookupError:
-        return False
-    if label != model._meta.label:  # it has the mark
-        return True
-    # Without the mark, as in the keys of earlier versions, nothing may hint at a replica. A router that pins
-    # reads to "default" hides its replicas. And a later generation may have been made for this very row.
-    is_tenants_own = route.is_read_there and route.alias != DEFAULT_DB_ALIAS
-    return generation == 1 and is_tenants_own and router.allow_migrate_model(_alias_in(stored), model)
+def _is_marked(part: str) -> bool:
+    """Whether the routers wrote a stored part's row to its database. Otherwise that may be a replica."""
+    return _unmarked(part) != part
 
 
-def _marked(part: str, route: Route | None) -> str:
+def _marked(part: str, write_alias: str | None) -> str:
     """Return a part with the mark that the routers write its row to that database: a lower-case model."""
-    if not (part and route):
+    if not (part and write_alias):
         return part
     app_label, _, model_name = part.partition("@")[0].partition(".")
-    return _in(f"{app_label}.{model_name.lower()}", route.alias)
+    return _in(f"{app_label}.{model_name.lower()}", write_alias)
 
 
 def _unmarked(part: str) -> str:
@@ -247,8 +246,11 @@ def _unmarked(part: str) -> str:
         return part
 
 
-def _with_routes(owner: str | None, routes: Routes) -> list[tuple[str, Route | None]]:
-    return [(part or "", route) for part, route in zip_longest((owner or "").split(","), routes)]
+def _with_write_aliases(owner: str | None, write_aliases: WriteAliases) -> list[tuple[str, str | None]]:
+    return [
+        (part or "", write_alias)
+        for part, write_alias in zip_longest((owner or "").split(","), write_aliases)
+    ]
 
 
 def _primary_address(alias: str) -> str:

@@ -138,7 +138,8 @@ class TestTenants:
         acme = {enqueue(alias, read_from="acme").id for alias in calls}
         globex = {enqueue(alias, read_from="globex").id for alias in ("globex", outside)}
 
-        assert (len(acme), len(globex), Job.objects.count()) == (1, 1, 2)
+        assert (len(acme), len(globex)) == (1, 1)
+        assert Job.objects.count() == (2 if first_inside else 1), "a key from outside may be a replica's"
 
     def test_a_job_made_outside_the_request_under_another_tenants_key_prevents_a_repeat(self):
         one_at_a_time = bill.using(unique_for="unfinished")
@@ -233,11 +234,18 @@ class TestReplicas:
 
 
 class TestStoredKeys:
-    def test_the_first_tenants_key_holds_and_lets_the_second_be_billed(self):
+    def test_the_first_tenants_key_prevents_what_it_has_prevented(self, caplog):
+        """Nothing stored says whether that database was a replica."""
         billed = enqueue("acme")
         as_stored_by_0_5_0("acme")
 
-        assert (enqueue("acme").id, enqueue("globex").created) == (billed.id, True)
+        assert [enqueue(alias).id for alias in ("acme", "globex")] == [billed.id] * 2
+        assert len(drops(caplog)) == 1
+
+    def test_a_replicas_key_holds_while_the_router_pins_reads_to_the_primary(self):
+        billed = enqueue("acme", read_from="acme_replica")
+
+        assert enqueue("acme").id == billed.id
 
     def test_the_longer_key_of_0_4_0_holds(self):
         enqueue("acme")

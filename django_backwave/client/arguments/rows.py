@@ -18,7 +18,6 @@ from django.db.models.base import ModelState
 from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import as_stored, shown
-from django_backwave.core.keys import Route
 from django_backwave.exceptions import RowGone
 from django_backwave.store.database.aliases import has_the_rows_of
 
@@ -150,23 +149,23 @@ def owner_of(row: Model) -> str:
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
-def route_of(row: Model) -> Route | None:
+def write_alias_of(row: Model) -> str | None:
     """Return the database to which the routers write an instance, or None if they don't say which it is."""
     own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
     if for_writes is None:  # any other database could be a replica
-        return Route(own) if own == DEFAULT_DB_ALIAS else None
+        return own if own == DEFAULT_DB_ALIAS else None
+    if own == for_writes:
+        return own
     try:
         for_reads = _ask_routers("db_for_read", row)
     except Exception:
         # A router may probe its replicas. An enqueue reads no row, so their outage must not fail it.
-        return Route(own) if own == for_writes else None
-    if own == for_writes:
-        return Route(own, is_read_there=for_reads == own)
+        return None
     # Routers that read from the primary or its mirror don't account for the row's database. The caller may
     # have taken the row from another tenant, with ``using()``.
     is_unexplained = for_reads is not None and has_the_rows_of(for_reads, for_writes)
     involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
-    return None if is_unexplained or involves_shard else Route(for_writes)
+    return None if is_unexplained or involves_shard else for_writes
 
 
 def _ask_routers(method: str, row: Model) -> str | None:

@@ -7,7 +7,7 @@ from uuid import UUID
 from django_backwave.client import keys, registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_key, shown
-from django_backwave.core.keys import Routes
+from django_backwave.core.keys import WriteAliases
 from django_backwave.core.states import UNFINISHED
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
@@ -21,7 +21,7 @@ class Keyed(NamedTuple):
 
     key: str
     owner: str | None = None
-    routes: Routes = ()
+    write_aliases: WriteAliases = ()
 
 
 def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
@@ -33,7 +33,7 @@ def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
     if not isinstance(task.key, keys.KeyFormat):
         return Keyed(check_key(task.key(task, (), call), f"The key of {task.module_path}"))
     whole = task.key.completed(task, call)
-    return Keyed(task.key(task, *whole), task.key.owner(task, *whole), task.key.routes(task, *whole))
+    return Keyed(task.key(task, *whole), task.key.owner(task, *whole), task.key.write_aliases(task, *whole))
 
 
 def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
@@ -42,7 +42,7 @@ def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
     An older generation may have been requeued, and then that is the one that waits.
     """
     found: list[Job] = []
-    for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.routes):
+    for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.write_aliases):
         for queue in generations.queues_of(key, using=using) | {task.queue_name}:
             job = generations.unfinished(queue, key, using=using)
             job = job or next(iter(generations.listed(queue, key, limit=1, using=using)), None)
@@ -61,8 +61,8 @@ def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
         return False
     claim = job.queue, keyed.key, keyed.owner, row.owner
     [key] = key_owners.keys_for([claim], clock.read(using), using)
-    if keyed.routes and (row := generations.row(job.queue, key, using=using)):
-        key = key_owners.routed_key(row, keyed.owner, keyed.routes)
+    if keyed.write_aliases and (row := generations.row(job.queue, key, using=using)):
+        key = key_owners.routed_key(row, keyed.owner, keyed.write_aliases)
     return bool(key != job.key)
 
 
