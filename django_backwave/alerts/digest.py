@@ -1,6 +1,6 @@
 """Words the findings for people."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from textwrap import shorten
 from typing import Literal
 
@@ -45,6 +45,11 @@ class Problem:
     text: str
     link: str
     at_least: bool = False
+
+    def __setstate__(self, state: list[object]) -> None:
+        """Unpickle a problem. One of 0.5 lacks the last field, ``at_least``."""
+        for field, value in zip(fields(self), [*state, False], strict=False):
+            object.__setattr__(self, field.name, value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

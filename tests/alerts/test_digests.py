@@ -2,7 +2,9 @@
 
 import json
 import logging
+import pickle
 import threading
+from dataclasses import replace
 from datetime import timedelta
 from enum import Enum, StrEnum
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -150,6 +152,20 @@ def test_findings_are_stored_as_0_4_stores_them(inbox, clock):
     assert json.loads(Alert.objects.get().findings)[key][:10] == [*old[:9], True]
     [digest] = inbox.minutes(5)
     assert [(each.rule, each.queue, each.state) for each in digest.problems] == [("late", "mail", "resolved")]
+
+
+def test_a_problem_that_0_5_has_pickled_loads():
+    pickled = (
+        b"ccopy_reg\n_reconstructor\np0\n(cdjango_backwave.alerts.digest\nProblem\np1\nc__builtin__\nobject\n"
+        b"p2\nNtp3\nRp4\n(lp5\nVk\np6\naVnew\np7\naVheld\np8\naVdefault\np9\naVmail\np10\naNaI3\naVt\np11\n"
+        b"aV\np12\nab."
+    )
+
+    problem = pickle.loads(pickled)  # noqa: S301
+
+    assert (problem.rule, problem.count, problem.at_least) == ("held", 3, False)
+    lower_bound = replace(problem, at_least=True)
+    assert pickle.loads(pickle.dumps(lower_bound)) == lower_bound  # noqa: S301
 
 
 BROKER_QUEUES = [
