@@ -88,7 +88,7 @@ def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
     found = [each for each in concerns if not each.is_echo]
     if any(each.rule == "no-worker" for each in found):
         found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
-    about = {(each.rule, topic) for each in found for topic in _topics(each)}
+    about = {(each.rule, topic) for each in found for topic in _explained_topics(each)}
     unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
     return [
         each
@@ -116,6 +116,11 @@ def _by_slots(concerns: list[Concern]) -> Iterator[Concern]:
 
 def _topics(concern: Concern) -> Iterator[object]:
     return filter(None, (concern.queue or concern.subject, concern.blocker))
+
+
+def _explained_topics(concern: Concern) -> Iterable[object]:
+    """Return the topics that a concern explains. A wait behind a key says nothing about its queue."""
+    return [concern.blocker] if concern.rule == "behind-key" else _topics(concern)
 
 
 def queue_words(figures: Figures) -> dict[str, list[str]]:

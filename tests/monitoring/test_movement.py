@@ -16,6 +16,7 @@ from django_backwave.monitoring import attention, rules
 from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.database import clock as database_clock
 from tests.factories import FAILED, WORKER, claim
+from tests.features.schedules.support import HOUR, keeper, look, ticking
 from tests.monitoring.support import counted
 from tests.monitoring.why.support import serve
 from tests.store.latches.support import end, one, sweep
@@ -173,6 +174,31 @@ def test_a_job_that_moves_does_not_hide_one_of_another_key_that_hangs(clock):
 
     [concern] = concerns()
     assert f"has waited for 10 min for the job {hung.job_id}" in concern.text
+
+
+def test_a_wait_behind_a_key_hides_only_the_job_that_it_waits_for(clock):
+    start("mail", **REPLACING), one(**REPLACING)
+    unrelated = start("mail")
+    Job.objects.filter(pk=unrelated.job_id).update(name="push")
+    Job.objects.update(timeout_seconds=None)
+    clock.advance(hours=4), announce(concurrency=10)
+
+    assert [(each.rule, each.subject) for each in concerns()] == [
+        ("behind-key", "step"),
+        ("no-progress", "push"),
+    ]
+
+
+def test_a_wait_behind_a_key_does_not_hide_a_blocked_schedule_of_its_queue(clock):
+    replacing = REPLACING | {"queue_name": "default"}
+    start("default", **replacing), one(**replacing)
+    ticking(overlap=False)
+    timetable = keeper()
+    clock.advance(HOUR), look(timetable)
+    claim("default", 1, worker=WORKER, lease=10**6, using="default", now=now())
+    clock.advance(2 * HOUR), look(timetable), announce(concurrency=10)
+
+    assert {"behind-key", "schedule-blocked"} <= {each.rule for each in concerns()}
 
 
 def test_replacing_it_again_does_not_restart_the_wait(clock):
