@@ -83,6 +83,25 @@ def test_a_queue_stands_still_if_most_of_its_slots_do(clock, lively, hung, expec
     assert alarms(waiting) == expected
 
 
+@pytest.mark.parametrize(("lively", "expected"), [(1, []), (0, ["late"])])
+def test_silent_jobs_within_their_timeouts_do_not_outvote_one_that_moves(clock, lively, expected):
+    imports = [start("mail") for _ in range(lively)]
+    start("mail", timeout=3600), start("mail", timeout=3600)
+    waiting = one(queue_name="mail")
+    clock.advance(minutes=10), report_progress(imports), announce(concurrency=lively + 2)
+
+    assert alarms(waiting) == expected
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(3600, []), (None, ["behind-key"])])
+def test_a_replacement_may_wait_for_a_silent_job_within_its_timeout(clock, timeout, expected):
+    start("mail", **REPLACING, timeout=timeout)
+    waiting = one(**REPLACING)
+    clock.advance(minutes=10), announce()
+
+    assert alarms(waiting) == expected
+
+
 def test_jobs_that_hang_on_a_worker_of_other_queues_do_not_count(clock):
     lively = start("mail")
     start("other", "second"), start("other", "second")

@@ -27,8 +27,8 @@ class Movement:
     """Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
 
     A running job is *stalled* if it has shown no progress for that long, and has taken far longer than usual.
-    Several running jobs move unless most of them are stalled: one lively job must not hide nine that hang,
-    and one slow job among lively ones is no incident.
+    Several running jobs move unless all are stalled, or most are stalled and have no timeout to end them: one
+    lively job must not hide nine that hang, and slow jobs among lively ones are no incident.
     """
 
     def __init__(self, at: datetime, using: str) -> None:
@@ -60,7 +60,7 @@ class Movement:
 
     def of_older_job(self, job_id: UUID, queue: str, waited: float) -> bool:
         """Whether the job that a replacement waits for moves. Other rules judge one that doesn't run."""
-        return waited <= conf.threshold("max_standstill", queue) or job_id not in self.stalled
+        return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung
 
     def preferred_to(self, queue: str) -> str | None:
         """Return a moving queue that ``--strict`` puts first, if all workers of this queue are strict."""
@@ -75,6 +75,11 @@ class Movement:
         """The running jobs that are stalled by the threshold of their own queue."""
         return {job.pk for job in self._running.values() if self._is_stalled(job.pk, job.queue)}
 
+    @cached_property
+    def _hung(self) -> set[UUID]:
+        """The stalled jobs without a timeout. One with a timeout has said how long it may take."""
+        return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
+
     def _recent_work(self, queue: str) -> tally.Work | None:
         """Return the attempts that have ended within the queue's ``max_standstill``, if there are any."""
         if (most := conf.threshold("max_standstill", queue)) not in self._ends:
@@ -83,13 +88,13 @@ class Movement:
         return self._ends[most].get(queue)
 
     def _slots_move(self, queue: str) -> bool:
-        """Whether one of a queue's jobs moves, and stalled jobs of any queue don't hold most of its slots."""
+        """Whether one of a queue's jobs moves, and hung jobs of any queue don't hold most of its slots."""
         own = {job.pk for job in self._running.values() if job.queue == queue}
         if own <= self.stalled:
             return False
         serving = (worker for worker in self._workers if worker.serves(queue))
         holders = own | {job.pk for worker in serving for job in self._running_by_worker[worker.name]}
-        return _is_at_most_half(len(holders & self.stalled), len(holders))
+        return _is_at_most_half(len(holders & self._hung), len(holders))
 
     def _preferred_by(self, worker: Worker, queue: str) -> str | None:
         """Return an earlier queue that moves, and that keeps a strict worker too busy for this one."""
@@ -123,8 +128,9 @@ class Movement:
         return waiting_jobs(self._using).filter(queue=queue, lane__gt="").exists()
 
     def _most_move(self, job_ids: Collection[UUID], queue: str) -> bool:
-        stalled = sum(self._is_stalled(job_id, queue) for job_id in job_ids)
-        return bool(job_ids) and _is_at_most_half(stalled, len(job_ids))
+        stalled = [job_id for job_id in job_ids if self._is_stalled(job_id, queue)]
+        hung = [job_id for job_id in stalled if not self._running[job_id].timeout_seconds]
+        return len(stalled) < len(job_ids) and _is_at_most_half(len(hung), len(job_ids))
 
     def _is_stalled(self, job_id: UUID, queue: str) -> bool:
         return self._quiet[job_id] > conf.threshold("max_standstill", queue)
@@ -136,7 +142,8 @@ class Movement:
     @cached_property
     def _running(self) -> dict[UUID, Lease]:
         leases = Lease.objects.using(self._using).live(self._at).filter(started_at__isnull=False)
-        jobs: Iterable[Lease] = leases.only("name", "queue", "worker", "started_at", "progress")[:MOST_RUNS]
+        columns = "name", "queue", "worker", "started_at", "progress", "timeout_seconds"
+        jobs: Iterable[Lease] = leases.only(*columns)[:MOST_RUNS]
         return {job.pk: job for job in jobs}
 
     @cached_property
