@@ -15,7 +15,7 @@ class Consumer(models.Model):
     seen_at = InstantField(_("seen at"))
     # The broker queues to which it is subscribed now: none while RabbitMQ is away.
     queues = JSONTextField(_("broker queues"))
-    # When the handler that runs now was called.
+    # When the handler that runs now was called, or since when its call has waited for the database.
     busy_since = InstantField(_("busy since"), null=True)
     # The messages that it could neither apply nor store.
     unacked = models.PositiveIntegerField(_("unacked messages"))

@@ -5,13 +5,18 @@ import signal
 from pathlib import Path
 from uuid import uuid4
 
+from django.db import connection
+
 from django_backwave import job
 from django_backwave.amqp import links, on_message
+from django_backwave.amqp.consuming import applier
 from tests.app.models import Entry
 from tests.processes import wait_until
 from tests.worker.leaving import leave_a_loop
 
 kept = []
+
+applier.BLOCKED_AFTER = float(os.environ.get("BACKWAVE_TEST_BLOCKED_AFTER", applier.BLOCKED_AFTER))
 
 
 @on_message(
@@ -30,6 +35,10 @@ def book(message):
             kept.append(b"x" * 300 * 2**20)
         case {"then": "wander"}:
             os.chdir("/")
+        case {"show": setting}:
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT current_setting(%s)", [setting])
+                Entry.objects.create(key=setting, value=cursor.fetchone()[0])
         case {"hold": folder}:
             Path(folder, "started").touch()
             wait_until(Path(folder, "go").exists)

@@ -3,6 +3,7 @@
 BACKWAVE_TEST_RABBITMQ_PORT   the broker's port; without it, RABBITMQ is not set
 BACKWAVE_TEST_DIE             a failpoint and a number: the process kills itself when it passes that often
 BACKWAVE_TEST_JOBS            the alias of the jobs' database
+BACKWAVE_TEST_BLOCKED_AFTER   seconds after which a consumer logs that it is blocked
 """
 
 import itertools

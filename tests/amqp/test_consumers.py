@@ -1,5 +1,6 @@
 """Real consumers take from the real broker, and are killed, and lose it."""
 
+import json
 import os
 import signal
 from datetime import UTC, datetime
@@ -23,6 +24,7 @@ from tests.amqp.support import (
     wait_until_done,
     worker,
 )
+from tests.app.models import Entry
 from tests.databases import chosen
 from tests.example.running import running_shop
 from tests.processes import wait_until
@@ -293,3 +295,34 @@ def test_under_reload_it_waits_for_migrate(rabbit, tmp_path):
 def doctor(rabbit):
     with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
         return " ".join(each.text for each in _of_the_broker())
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pooled"])
+def test_the_server_probes_a_consumer_so_that_a_vanished_one_loses_its_locks(rabbit, options):
+    rabbit.declare("payments", **QUORUM)
+    rabbit.put("payments", [payment(0, show="tcp_keepalives_idle")])
+    with consumer(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
+        shown = wait_until(Entry.objects.filter(key="tcp_keepalives_idle").first)
+
+    assert shown.value == "5"
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("options", [{}, {"options": "-c lock_timeout=100"}], ids=["waits", "retries"])
+def test_a_consumer_that_another_blocks_is_reported_and_the_slow_one_finishes(rabbit, tmp_path, options):
+    rabbit.declare("payments", **QUORUM)
+    rabbit.put("payments", [payment(0, hold=str(tmp_path))])
+    with consumer("--prefetch", "1", BACKWAVE_TEST_BLOCKED_AFTER="6") as slow:
+        wait_until((tmp_path / "started").exists)
+        with consumer(BACKWAVE_TEST_BLOCKED_AFTER="6", BACKWAVE_TEST_OPTIONS=json.dumps(options)) as blocked:
+            rabbit.put("payments", [payment(0, hold=str(tmp_path)), payment(1)])
+            blocked.wait_for("WARNING", "action=consumer_blocked", "queue=payments")
+            row = Consumer.objects.filter(name__contains=f":{blocked.pid}:")
+            wait_until(row.exclude(busy_since=None).exists)
+            (tmp_path / "go").touch()
+            wait_until(lambda: sorted(effects()) == [0, 1])
+
+    assert len(blocked.said("action=consumer_blocked")) == 1
+    assert not slow.said("action=consumer_blocked")
+    assert not Job.objects.exists()

@@ -21,7 +21,7 @@ from django_backwave.client import hooks
 from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
 from django_backwave.store.atomic import DatabaseBusy, cause_of
-from django_backwave.store.database.errors import is_outage, one_line
+from django_backwave.store.database.errors import is_outage, lock_timed_out, one_line, took_too_long
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
@@ -39,6 +39,9 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.25, 5.0
 
 #: After this many lost connections or deadlocks in one step, the message is to blame.
 MOST_SETBACKS = 3
+
+#: Seconds after which a wait for the database is logged. Keepalives end a vanished consumer's session sooner.
+BLOCKED_AFTER = 60.0
 
 
 class Delivered(Protocol):
@@ -81,6 +84,8 @@ class Applier[Delivery: Delivered]:
         self._calls, self._seconds = 0, 0.0
         self._verdicts: dict[UUID, BaseException] = {}  # each Snooze, Retry or GiveUp of this batch
         self._running: tuple[_Known[Delivery], float] | None = None
+        self._waiting_since: float | None = None  # for the database, before a handler can be called
+        self._logged_wait: float | None = None  # the ``_waiting_since`` that was last logged
         self.size = 1
 
     def apply(
@@ -104,9 +109,28 @@ class Applier[Delivery: Delivered]:
             self._calls, self._seconds = 0, 0.0
 
     def busy_for(self) -> float | None:
-        """Return the seconds for which the handler has been running, if it is. This is for other threads."""
+        """Return the seconds for which the handler has been running, or waiting to be called.
+
+        This is for other threads.
+        """
         running = self._running
-        return running and clock.monotonic() - running[1]
+        since = running[1] if running else self._waiting_since
+        return None if since is None else clock.monotonic() - since
+
+    def log_if_blocked(self) -> None:
+        """Log once that a message has waited long for the database. Another thread calls this."""
+        since = self._waiting_since
+        if since is None or since == self._logged_wait or clock.monotonic() - since < BLOCKED_AFTER:
+            return
+        self._logged_wait = since
+        logger.warning(
+            "action=consumer_blocked queue=%s database=%s seconds=%.0f: a message waits for the database, "
+            "probably because another consumer has it in an open transaction. If that consumer has frozen or "
+            "vanished, end its database session",
+            self._receiver.queue,
+            self._using,
+            clock.monotonic() - since,
+        )
 
     def overdue(self, grace: float) -> Callable[[], object] | None:
         """If the handler still runs ``grace`` seconds after its time-out, return what hands its message over.
@@ -199,7 +223,7 @@ class Applier[Delivery: Delivered]:
         if known.row in self._verdicts:
             raise self._verdicts[known.row]
         began = clock.monotonic()
-        self._running = known, began
+        self._running, self._waiting_since = (known, began), None
         try:
             # A copy, so that its language and time zone don't reach the next message.
             self._context.copy().run(call, self._receiver, known.message, known.id, self._around)
@@ -275,8 +299,16 @@ class Applier[Delivery: Delivered]:
 
         If the answer to a commit was lost, the repeated step sees from the rows whether it was applied.
         """
+        try:
+            return self._repeat(step)
+        finally:
+            self._waiting_since = None
+
+    def _repeat[T](self, step: Callable[[], T]) -> T:
         setbacks, pause = 0, FIRST_PAUSE
         while True:
+            if self._waiting_since is None:
+                self._waiting_since = clock.monotonic()
             with self._clean_up:
                 try:
                     # An on_commit function may leave a loop running.
@@ -288,7 +320,10 @@ class Applier[Delivery: Delivered]:
                         raise
                     line = "action=consumer_waits database=%s error=%s: %s"
                     logger.warning(line, self._using, type(error).__name__, one_line(error))
-                    after_error(cause_of(error), self._using)
+                    cause = cause_of(error)
+                    if not (lock_timed_out(cause) or took_too_long(cause)):
+                        self._waiting_since = None  # the database is away, so nobody blocks this consumer
+                    after_error(cause, self._using)
             self._pause(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
 

@@ -20,7 +20,7 @@ AT_THE_END = 2.0
 
 
 class Doing(NamedTuple):
-    """What a consumer says of itself. ``busy_for``: the seconds for which a handler has been running."""
+    """What a consumer says of itself. ``busy_for``: the seconds that a handler has run or been blocked."""
 
     queues: list[str]
     busy_for: float | None
