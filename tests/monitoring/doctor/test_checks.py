@@ -167,6 +167,7 @@ def test_every_check_answers_in_a_fixed_order():
         "future-rows",
         "notify-queue",
         "standbys",
+        "pooler",
         "writers",
     ]
 
