@@ -18,7 +18,8 @@ UNROUTABLE_FIRST, UNROUTABLE_CAP = 5.0, 60.0
 class Backoff:
     """Exponential backoff with a cap and jitter, stored with each job as numbers.
 
-    No delay is shorter than 1 second.
+    No delay is shorter than 1 second. A job that keeps losing its worker may wait longer than its delay, but
+    not beyond ``cap``, so that it doesn't run beside the job that kills the workers again.
 
     Args:
         base: The delay in seconds after the first failure. Each further failure doubles it.

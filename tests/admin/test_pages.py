@@ -10,15 +10,16 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.test import Client, override_settings
 
-from django_backwave.core.outcome import Failed, timed_out
+from django_backwave.core.outcome import SHUTDOWN_CAUSE, Failed, timed_out
 from django_backwave.core.policy import Backoff
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Worker
+from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import announce
 from django_backwave.store.operate import actions
 from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
-from tests.factories import ERROR, WORKER, claimed, contents, ready, send
+from tests.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
 from tests.factories import report as report_of
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
@@ -215,6 +216,17 @@ def test_a_failed_job_with_tries_left_says_when_it_runs_next(superuser, outcome)
 
     assert page.reasons[0].code == "retry"
     assert "Due" in [str(label) for label, _ in page.facts]
+
+
+@pytest.mark.parametrize("max_attempts", [1, 10], ids=["dead-lettered", "released"])
+def test_a_jobs_history_shows_a_shutdown(superuser, max_attempts):
+    job = lapsed(max_attempts=max_attempts)
+    Job.objects.update(cause=SHUTDOWN_CAUSE)
+    expire(jitter=float, using="default", now=NOW)
+
+    page = superuser.get(url("job", "change", job.job_id)).content.decode()
+
+    assert "A shutdown of its worker interrupted this attempt." in page
 
 
 @pytest.mark.parametrize("state", JobState)

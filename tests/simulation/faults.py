@@ -51,6 +51,7 @@ KINDS: dict[str, tuple[float, float]] = {
     "rollback": (0.1, 0.4),
     # To an attempt again: what is added stands at the end, for each kind moves the draws of those after it.
     "late-start": (0.02, 0.15),  # its thread gets the processor late
+    "cut-off": (0.01, 0.05),  # a deploy stops its worker, and it runs on until the process ends
 }
 
 

@@ -10,7 +10,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from django_backwave.core.latches import AFTER_CAUSE
-from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, Failed, Succeeded, Unroutable
+from django_backwave.core.outcome import (
+    CANCEL_CAUSE,
+    EXPIRED_CAUSE,
+    SHUTDOWN_CAUSE,
+    Failed,
+    Succeeded,
+    Unroutable,
+)
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import FAILURES, MOVES, PENDING, TERMINAL, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -44,6 +51,7 @@ ORACLES = {
     "error": "no store call fails but for a fault of ours",
     "runaway": "a worker rests when there is nothing to do",
     "exit": "a worker that is told to stop ends in time (G11)",
+    "shutdown": "the sweep releases the attempts that a shutdown has cut off, and no others (G6, G11)",
     "liveness": "once faults have stopped every job ends, and no lease is left (G2)",
 }
 
@@ -82,6 +90,7 @@ class Oracles:
         ] = {}  # (job, attempt, worker) → what was sent
         self.ends: dict[tuple[str, int], tuple[str, str]] = {}  # (job, attempt) → who ended it: kind and name
         self.dead: set[str] = set()  # names of workers whose process is gone
+        self.told_of_shutdown: set[tuple[str, int]] = set()  # (job, attempt) whose handler was told to stop
 
     def says(self, oracle: str, text: str) -> None:
         """Note a violation."""
@@ -315,9 +324,21 @@ class Oracles:
             self.says("failures", f"{call.kind}: {outcome} of {self._told(job, old)} counts {rise}")
         if (kind is AttemptOutcome.ABANDONED) and call.kind not in SWEEPS:
             self.says("one-outcome", f"{call.kind} has written {outcome} for {self._told(job, old)}")
+        if call.kind == "sweep":
+            self._swept(job, old, kind)
         if (kind is AttemptOutcome.SUCCEEDED) is not (new.state == SUCCEEDED):
             self.says("one-outcome", f"{outcome} is the history of {self._told(job, new)}")
         self.world.saw(f"outcome: {outcome}")
+
+    def _swept(self, job: str, old: Row, outcome: AttemptOutcome) -> None:
+        """Look at whether the sweep was right to count a failure, or to count none."""
+        was_cut_off = (job, old.attempt) in self.told_of_shutdown and old.cause == SHUTDOWN_CAUSE
+        counts_anyway = old.cancel or old.max_attempts == 1 or self.world.by_id[job].kind == "steps"
+        expected = AttemptOutcome.RELEASED if was_cut_off and not counts_anyway else AttemptOutcome.ABANDONED
+        if outcome is not expected:
+            self.says("shutdown", f"the sweep has written {outcome.value} for {self._told(job, old)}")
+        if outcome is AttemptOutcome.RELEASED:
+            self.world.saw("released by the sweep after a shutdown")
 
     def _hangs_on(self, call: Call, old: Dump, new: Dump) -> None:
         for job, key, value in sorted(new.tags - old.tags):

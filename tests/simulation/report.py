@@ -61,6 +61,7 @@ SITUATIONS = frozenset(
         "outcome: succeeded",
         "outcome: timed_out",
         "outcome: unroutable",
+        "released by the sweep after a shutdown",
         "reply lost after a commit",
         "somebody came to a running job",
         "success came before the cancel",

@@ -291,6 +291,11 @@ SABOTAGES = [
         _replaced(expire, "expire", _rewrites(expire.expire)),
         first=(7, 10),
     ),
+    Sabotage(
+        "the sweep takes every crash for a shutdown",
+        ("shutdown",),
+        _replaced(expire, "_outcome", lambda *_, **__: outcome.Released()),
+    ),
     Sabotage("nobody sweeps", ("liveness",), _nobody_sweeps, first=(1, 3)),
     Sabotage(
         "a worker believes in longer leases",

@@ -16,6 +16,8 @@ from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
+    SHUTDOWN_CAUSE,
+    STEPS_SHUTDOWN_CAUSE,
     Cancelled,
     ErrorInfo,
     Failed,
@@ -297,7 +299,12 @@ class Process:
         self._check_belief(execution)
         if execution.job.timeout_seconds is not None:
             self.feed(Began(self.now(), execution.job.key, execution.job.timeout_seconds))
-        self._run(execution)
+        place = (execution.spec.number, execution.job.attempt)
+        if execution.spec.kind == "plain" and self.world.faults.happens("cut-off", *place) is not None:
+            execution.stopping = True  # so that no request to stop ends it
+            self.world.at(0.1, self.stop, self)
+        else:
+            self._run(execution)
 
     def _run(self, execution: Execution) -> None:
         spec, attempt = execution.spec, execution.job.attempt
@@ -401,6 +408,10 @@ class Process:
         if execution is None or execution.ended or not execution.switch.request_stop(reason):
             return
         self.world.saw(f"told to stop: {reason.value}")
+        if reason is StopReason.SHUTDOWN:
+            self.world.oracles.told_of_shutdown.add((key.job_id.hex, key.attempt))
+            self._beat_at = self.now() - self._interval
+            self._plan_beat()
         place = (execution.spec.number, execution.job.attempt)
         if execution.started_at is None or execution.stopping or execution.spec.kind != "plain":
             return  # an atomic handler looks when its work is done, and one with steps before the next
@@ -644,7 +655,15 @@ class Process:
             self._renewed(Ended({}, None), sent_at)
             return
         renew = partial(heartbeat.renew, held, worker=self.name, lease=self.options.lease, using=ALIAS)
-        self._call("renew", lambda _: renew(), lambda ended: self._renewed(ended, sent_at))
+        causes = self._shutdown_causes(keys)
+        self._call("renew", lambda _: renew(causes=causes), lambda ended: self._renewed(ended, sent_at))
+
+    def _shutdown_causes(self, keys: list[AttemptKey]) -> dict[AttemptKey, str]:
+        return {
+            each.job.key: STEPS_SHUTDOWN_CAUSE if each.spec.kind == "steps" else SHUTDOWN_CAUSE
+            for each in (self.executions[key] for key in keys)
+            if each.switch.reason is StopReason.SHUTDOWN and not each.ended
+        }
 
     def _renewed(self, ended: Ended, sent_at: float) -> None:
         if ended.error is not None:

@@ -2,7 +2,7 @@
 
 BACKWAVE_TEST_FAREWELL   a file to which it says goodbye
 BACKWAVE_TEST_LINGERS    "yes": it never comes to an end with that; "thread" or "object": one of these hangs;
-                        "slowly": as "yes", and it gets all of the usual grace
+                        "endlessly": as "yes", and its grace is longer than any test waits
 """
 
 import atexit
@@ -13,8 +13,10 @@ import time
 from django_backwave.worker.processes import ending
 from tests.processes import append
 
-if os.environ.get("BACKWAVE_TEST_LINGERS", "slowly") != "slowly":
+if "BACKWAVE_TEST_LINGERS" in os.environ:
     ending.EXIT_GRACE = 0.3
+if os.environ.get("BACKWAVE_TEST_LINGERS") == "endlessly":
+    ending.EXIT_GRACE = 600.0
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "thread":
     threading.Thread(target=threading.Event().wait).start()
 
@@ -35,5 +37,5 @@ if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
 def say_goodbye() -> None:
     """Say it, and go or stay."""
     append(os.environ["BACKWAVE_TEST_FAREWELL"], "goodbye")
-    if os.environ.get("BACKWAVE_TEST_LINGERS") in ("yes", "slowly"):
+    if os.environ.get("BACKWAVE_TEST_LINGERS") in ("yes", "endlessly"):
         threading.Event().wait()

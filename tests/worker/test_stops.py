@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
-from django.utils import timezone
 
+from django_backwave.core.driver.driver import WorkerOptions, longest_stop
+from django_backwave.core.outcome import CUT_OFF_MESSAGE, SHUTDOWN_CAUSE
 from django_backwave.core.states import JobState
-from django_backwave.models import Attempt
+from django_backwave.worker.processes import supervisor
 from tests import processes
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
@@ -39,6 +40,9 @@ pytestmark = [
 
 EXTRA = pytest.mark.extra
 REAL = {"BACKWAVE_TEST_REAL_GRACES": "yes"}
+
+#: For what must happen between the stop of the handlers and the exit, even on a busy machine.
+LONG_GRACE = {"BACKWAVE_TEST_STOP_GRACE": "8"}
 
 alone_or_supervised = pytest.mark.parametrize("form", [[], ["--processes", "1"]], ids=["alone", "supervised"])
 
@@ -156,45 +160,107 @@ def test_what_a_handler_prints_reaches_a_pipe_at_once():
             process.kill()
 
 
-def seconds_to_stop(process):
-    began = time.monotonic()
+def stop_cleanly(process):
     process.send(signal.SIGTERM)
     assert exit_code(process) == 0
-    return time.monotonic() - began
 
 
-@EXTRA
+def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
+    assert longest_stop(WorkerOptions().shutdown_timeout) + supervisor.LEAST_WAIT < 30
+
+
 @alone_or_supervised
-def test_jobs_are_handed_back_before_the_thirtieth_second(tmp_path, form):
+def test_a_stop_hands_back_what_has_stopped_and_shows_where_the_rest_is_stuck(tmp_path, form):
     lingers = {
         "BACKWAVE_TEST_MODULES": "tests.worker.farewell",
         "BACKWAVE_TEST_FAREWELL": str(tmp_path / "f"),
-        "BACKWAVE_TEST_LINGERS": "slowly",
+        "BACKWAVE_TEST_LINGERS": "endlessly",
     }
-    with worker("--poll", "0.1", *form, **REAL, **lingers if form else {}) as process:
+    arguments = ("--poll", "0.1", "--shutdown-timeout", "0", *form)
+    with worker(*arguments, **LONG_GRACE, **lingers if form else {}) as process:
         obedient = Held(tmp_path / "job", "hold_obediently").job
-        jobs = [obedient, enqueue("hang_in_a_runner"), enqueue("sleep_for_ever")]
+        jobs = [obedient, enqueue("hang_in_a_runner"), deaf := enqueue("sleep_for_ever")]
         wait_until(lambda: all(read(job).started_at for job in jobs))
-        asked_at = timezone.now()
-        assert seconds_to_stop(process) > 25
+        stop_cleanly(process)
 
-    # Not the time of the exit: on a busy machine that takes seconds, in which a kill harms no job.
-    assert (Attempt.objects.latest("finished_at").finished_at - asked_at).total_seconds() < 30
     released = [(1, "released")]
     assert [outcomes(job) for job in jobs] == [released, released, released if form else []]
+    assert read(deaf).cause == (CUT_OFF_MESSAGE if form else SHUTDOWN_CAUSE)
+    assert process.said("action=handler_stuck", f"job={deaf.pk}", "Its stack")
+    assert process.said("handlers.py", "in sleep_for_ever")
+    assert not process.said("action=hand_back_failed")
+
+
+def test_under_call_command_a_handler_outlives_its_worker_so_no_shutdown_is_recorded():
+    script = """
+import django
+from django.core.management import call_command
+
+django.setup()
+call_command("backwave_worker", "--poll", "0.1", "--shutdown-timeout", "0")
+"""
+    deaf = enqueue("sleep_for_ever")
+    variables = child_environment(DJANGO_SETTINGS_MODULE=SETTINGS)
+    process = processes.Process([sys.executable, "-c", script], variables)
+    try:
+        wait_until(lambda: read(deaf).started_at, what=process)
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopped", "stuck=1")
+    finally:
+        process.end()
+
+    assert (read(deaf).job_state, read(deaf).cause) == (JobState.RUNNING, "")
+
+
+def test_a_supervisor_waits_past_the_time_to_stop_for_a_database_that_is_only_slow(tmp_path):
+    slow_logins = """
+import threading, time
+
+from django.db.backends.signals import connection_created
+
+from django_backwave.worker.processes import supervisor
+
+supervisor.LAST_WAIT = 600
+
+
+def log_in_slowly(**_):
+    if threading.current_thread().name == "backwave-dead-workers":
+        time.sleep(3)
+
+
+connection_created.connect(log_in_slowly)
+"""
+    (project := Project(tmp_path)).write("shop/models.py", slow_logins)
+    arguments = ("--processes", "1", "--shutdown-timeout", "0")
+    with project.manage("backwave_worker", *arguments, **REAL, **LONG_GRACE) as process:
+        held = started(tmp_path / "job", max_attempts=1)
+        stop_cleanly(process)
+
+    assert (read(held.job).job_state, outcomes(held.job)) == (JobState.READY, [(1, "released")])
+    assert not process.said("action=hand_back_failed")
 
 
 @pytest.mark.only_on("postgres")
 @alone_or_supervised
 @pytest.mark.parametrize("fault", ["hold", pytest.param("cut", marks=EXTRA)])
-def test_a_worker_is_gone_in_time_with_the_database_out_of_reach(tmp_path, server, own, form, fault):  # noqa: F811
+def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, server, own, form, fault):  # noqa: F811
+    """Each wait for the database is made longer than the test's patience."""
+    endless_waits = """
+from django_backwave.worker.processes import dead_workers, supervisor
+
+supervisor.LAST_WAIT = dead_workers.SILENCE = 600
+"""
+    (project := Project(tmp_path)).write("shop/models.py", endless_waits)
+    options = {"BACKWAVE_TEST_OPTIONS": json.dumps({"connect_timeout": 600, "tcp_user_timeout": 600_000})}
+    arguments = ("backwave_worker", "--shutdown-timeout", "0", *form)
     with (
         Proxy(server.port) as proxy,
-        worker("--shutdown-timeout", "0", *form, **REAL, **environment(server, proxy.port)) as process,
+        project.manage(*arguments, **REAL, **options, **environment(server, proxy.port)) as process,
     ):
         started(tmp_path / "obedient", "hold_obediently", using=own)
         started(tmp_path / "deaf", using=own)
         getattr(proxy, fault)()
-        # The exact bound needs an idle machine. A wait for the database would take over ten seconds.
-        assert seconds_to_stop(process) < (5 if fault == "cut" else 9)
+        stop_cleanly(process)
         assert not any(map(processes.alive, workers(process)))
+
+    assert bool(process.said("WARNING", "action=hand_back_failed")) == bool(form)

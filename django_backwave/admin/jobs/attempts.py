@@ -15,6 +15,7 @@ from django_backwave.admin.jobs.tracebacks import shortened
 from django_backwave.base.durations import duration, seconds_between
 from django_backwave.base.instants import for_users
 from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.core.outcome import SHUTDOWN_MESSAGES
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
 from django_backwave.features.logs import reads, text
 from django_backwave.models import Attempt, Job
@@ -122,19 +123,22 @@ def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
         ran = seconds_between(attempt.started_at, attempt.finished_at)
         facts.append((_("Ran for"), duration(ran)))
     facts.append((_("Worker"), attempt.worker))
-    told = bool(attempt.error_class) or outcome == AttemptOutcome.UNROUTABLE
     traceback = shortened(attempt.traceback, message=attempt.message) if secrets else ""
     return AttemptPart(
         number=attempt.shown_number,
         badge=display.badge(attempt.get_outcome_display(), tone),
         facts=facts,
         error_class=attempt.error_class and vars(attempt)["error_path"],
-        message=_message(attempt, secrets=secrets) if told else "",
+        message=_message(attempt, secrets=secrets),
         traceback=traceback and display.block(traceback),
     )
 
 
 def _message(attempt: Attempt, *, secrets: bool) -> Any:
+    if secrets and not attempt.error_class and attempt.message in SHUTDOWN_MESSAGES:
+        return _("A shutdown of its worker interrupted this attempt.")
+    if not attempt.error_class and attempt.outcome != AttemptOutcome.UNROUTABLE:
+        return ""
     if not secrets:
         return display.hidden(VIEW_PAYLOAD)
     return attempt.message and display.block(attempt.message)

@@ -44,7 +44,8 @@ class Holding:
     time-out.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, stack_of: Callable[[AttemptKey], str] | None = None) -> None:
+        self._stack_of = stack_of
         self.running: dict[AttemptKey, Held] = {}
         self.buffered: dict[AttemptKey, Held] = {}
         self.settling: dict[AttemptKey, Held] = {}
@@ -191,9 +192,10 @@ class Holding:
 
     def _give_up_on(self, held: Held, now: float, random: Callable[[], float]) -> list[Command]:
         key = held.key
+        stack = self._stack_of(key) if self._stack_of else ""
         report = Report(
             job=held.job,
-            outcome=timed_out(held.timeout, still_running=True),
+            outcome=timed_out(held.timeout, still_running=True, stack=stack),
             jitter=random(),
             started_after=held.began_at - held.claimed_at,
         )

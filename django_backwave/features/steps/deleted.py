@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from django_backwave.client.arguments import rows
 from django_backwave.client.arguments.rows import Reference
-from django_backwave.core.outcome import path_of_class
+from django_backwave.core.outcome import SHUTDOWN_MESSAGES, path_of_class
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.worker.running.state import AttemptState
@@ -41,11 +41,16 @@ class Deleted:
         """Whether a row that is gone was deleted by a step, or may have been by one that was not recorded."""
         if reference not in self._watched:
             return False
-        if (place := self._watched.index(reference)) not in self.places and self._has_crashed():
+        if (place := self._watched.index(reference)) not in self.places and self._was_interrupted():
             self.places.add(place)
         return place in self.places
 
-    def _has_crashed(self) -> bool:
+    def _was_interrupted(self) -> bool:
+        """Whether the handler's last run may have ended in the middle of a step."""
         last = next((each for each in reversed(self._attempt.earlier()) if each.shown_number), None)
+        if last is None:
+            return False
+        if last.outcome == AttemptOutcome.RELEASED:
+            return last.message in SHUTDOWN_MESSAGES
         cut_off = (AttemptOutcome.ABANDONED, AttemptOutcome.TIMED_OUT)
-        return last is not None and (last.outcome in cut_off or last.error_class in _UNRECORDED)
+        return last.outcome in cut_off or last.error_class in _UNRECORDED

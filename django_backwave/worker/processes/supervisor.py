@@ -51,9 +51,12 @@ FROZEN = 60.0
 #: Seconds that a child has, after its own graces, to say its last and end its process.
 KILL_GRACE = 10.0
 
-#: Seconds for which a supervisor that ends waits for the database. At a stop it waits no longer than its
-#: children may take, and at least ``LEAST_WAIT`` after the last one's end.
-LAST_WAIT, LEAST_WAIT = 10.0, 0.2
+#: Seconds for which a supervisor that ends waits for the database, to hand back its children's jobs.
+LAST_WAIT = 10.0
+
+#: A database that doesn't answer must not prolong a stop. It gets only the rest of the time that the children
+#: may take, and at least this many seconds.
+LEAST_WAIT = 0.2
 
 
 @dataclass(slots=True)
@@ -101,7 +104,7 @@ class Supervisor:
         self.exited = threading.Event()
         self._command = command
         self._frozen_after = lease + FROZEN
-        self._longest_stop = longest_stop(shutdown_timeout)
+        self._shutdown_timeout = shutdown_timeout
         self._drain = drain
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._parent = parent
@@ -122,6 +125,7 @@ class Supervisor:
         self._proven = False  # a child has come up
         self._asked = False
         self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_last_attempt)
+        self._probe_at = math.inf  # when the children tell their handlers to stop
         self._end_at = math.inf  # when the time to stop is up
         self._kill_at: float | None = None  # once a stop has been ordered
         self._code = 0
@@ -168,7 +172,18 @@ class Supervisor:
         for each in self._dead_workers.values():
             each.finish()
         for each in self._dead_workers.values():
-            each.wait(until=end)
+            for name in each.wait(until=end, if_database_answers=now + LAST_WAIT):
+                logger.warning(
+                    "action=hand_back_failed worker=%s: the database did not answer in time, so any jobs "
+                    "that this worker has left wait until their leases run out",
+                    name,
+                )
+
+    def _probe_databases(self) -> None:
+        """Use the handlers' grace to find out whether the last hand-back will be worth waiting for."""
+        self._probe_at = math.inf
+        for shard in {seat.shard for seat in self._seats if seat.child is not None}:
+            self._dead_workers[shard].probe_database()
 
     def _children(self) -> list[Child]:
         return [seat.child for seat in self._seats if seat.child is not None]
@@ -184,6 +199,8 @@ class Supervisor:
         for seat in self._seats:
             if seat.child is not None:
                 self._look_at(seat, seat.child, now)
+        if now >= self._probe_at:
+            self._probe_databases()
         if self._kill_at is None:
             self._drain_again()
             self._start_due(now)
@@ -283,7 +300,8 @@ class Supervisor:
             )
 
     def _stop(self, now: float) -> None:
-        self._end_at = now + self._longest_stop
+        self._probe_at = now + self._shutdown_timeout
+        self._end_at = now + longest_stop(self._shutdown_timeout)
         self._kill_at = self._end_at + KILL_GRACE
         children = self._children()
         for child in children:

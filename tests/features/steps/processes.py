@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 from django_backwave import Step, StepFailed, StepTimeout, job
-from tests.app.models import Entry
+from tests.app.models import Account, Entry
 from tests.processes import append, journal, wait_until
 
 LEDGER = ["charge", "book", "pack", "ship"]
@@ -61,6 +61,29 @@ async def ledger_in_coroutine(context, folder, stops):
     await context.astep("ship:1", _at, folder, "first-ship", stops)
     await asyncio.to_thread(_at, folder, "between", stops)
     await context.astep("ship:2", _at, folder, "second-ship", stops)
+
+
+def _close(context, account, folder, obedient):
+    def delete():
+        Account.objects.filter(pk=account.pk).delete()
+        append(Path(folder) / "journal", f"deleted {os.getpid()}")
+        while context.attempt == 1:
+            if obedient:
+                context.raise_if_stopped()
+            time.sleep(0.05)
+
+    context.step("delete", delete)
+    return "closed"
+
+
+@job(takes_context=True, steps=["delete"])
+def close_in_thread(context, account: Account, folder, obedient):
+    return _close(context, account, folder, obedient)
+
+
+@job(takes_context=True, steps=["delete"], process=True)
+def close_in_process(context, account: Account, folder, obedient):
+    return _close(context, account, folder, obedient)
 
 
 @job(takes_context=True, steps=["pause"])

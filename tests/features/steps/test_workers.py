@@ -12,7 +12,8 @@ from django.db import transaction
 from django_backwave import operations, send_event
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
-from tests.app.models import Entry
+from tests.app.models import Account, Entry
+from tests.features.steps.processes import close_in_process, close_in_thread
 from tests.features.steps.workers import (
     crash_at_each_place,
     enqueue,
@@ -73,6 +74,32 @@ def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_p
     assert (outcomes(job), read(job).failures) == ([(1, "released")], 0)
     assert not visits(tmp_path)["second-ship"]
     assert process.said("outcome=released", "step=")
+
+
+@pytest.mark.parametrize(
+    ("handler", "obedient", "form", "outcome"),
+    [
+        pytest.param(close_in_thread, False, ["--processes", "1"], "released", id="supervised"),
+        pytest.param(close_in_thread, False, [], "abandoned", id="alone"),
+        pytest.param(close_in_thread, True, [], "released", id="obedient"),
+        pytest.param(close_in_process, False, [], "released", id="killed runner"),
+    ],
+)
+def test_a_job_goes_on_after_a_deploy_interrupted_the_step_that_deleted_its_argument(
+    tmp_path, handler, obedient, form, outcome
+):
+    job = Job.objects.get(pk=handler.enqueue(Account.objects.create(cents=1), str(tmp_path), obedient).id)
+    grace = "60" if obedient or handler is close_in_process else "0.5"  # the others never stop
+    with worker("--shutdown-timeout", "0", *form, BACKWAVE_TEST_STOP_GRACE=grace) as process:
+        reached(tmp_path, "deleted")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+    support.end_lease(job)
+
+    with worker():
+        wait_until(lambda: read(job).job_state.is_terminal)
+
+    assert outcomes(job) == [(1, outcome), (2, "succeeded")]
 
 
 def test_twenty_sleepers_leave_their_one_slot_to_others():

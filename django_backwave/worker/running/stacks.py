@@ -1,0 +1,28 @@
+"""Shows where a handler that still runs is stuck."""
+
+import sys
+import traceback
+from itertools import dropwhile
+from types import FrameType
+
+from django_backwave.worker.running.errors import TRACEBACK_LENGTH, storable
+
+
+def stack_of_thread(thread: int) -> str:
+    """Return a thread's frames from its handler on, as in a traceback. It shows no variables."""
+    if (innermost := sys._current_frames().get(thread)) is None:
+        return ""
+    frames = list(traceback.walk_stack(innermost))[::-1]
+    handlers_frames = list(dropwhile(lambda each: _leads_to_handler(each[0]), frames))
+    lines = traceback.StackSummary.extract(handlers_frames or frames).format()
+    return storable("".join(lines))[-TRACEBACK_LENGTH:]
+
+
+def as_log_suffix(stack: str) -> str:
+    """Return the text that ends a log line with a stack, if there is one."""
+    return f". Its stack (most recent call last):\n{stack.rstrip()}" if stack else ""
+
+
+def _leads_to_handler(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return module == "threading" or module.startswith("django_backwave.")
