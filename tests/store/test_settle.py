@@ -12,6 +12,7 @@ from django.db import DatabaseError, connection, transaction
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS, LONGEST
 from django_backwave.core.outcome import (
+    SHUTDOWN_CAUSE,
     Cancelled,
     ErrorInfo,
     Failed,
@@ -25,6 +26,7 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.expire import expire
 from django_backwave.store.operate.actions import requeue
 from tests.factories import (
     ERROR,
@@ -396,6 +398,14 @@ def test_a_lost_report_that_was_never_applied():
     assert send(report(job, sent_before=True)) == [APPLIED]
     assert send(report(late, sent_before=True), now=after(LEASE)) == [STALE]
     assert (len(attempts(job)), len(attempts(late))) == (1, 0)
+
+
+def test_a_release_by_the_sweep_is_not_my_report():
+    job = claimed()
+    Job.objects.update(cause=SHUTDOWN_CAUSE)
+    expire(jitter=float, using="default", now=after(LEASE))
+
+    assert send(report(job, sent_before=True), now=after(LEASE)) == [STALE]
 
 
 def test_another_workers_attempt_is_not_mine():

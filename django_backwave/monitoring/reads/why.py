@@ -27,6 +27,7 @@ from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
+    CUT_OFF_MESSAGE,
     EXPIRED_CAUSE,
     HELD_BACK_CAUSE,
     NO_CONNECTION_CAUSE,
@@ -37,6 +38,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, without_suffix
+from django_backwave.core.tally import ABANDONED
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
@@ -229,6 +231,7 @@ class _Inquiry:
             NO_CONNECTION_CAUSE,
             BUSY_CAUSE,
             SUPERSEDED_CAUSE,
+            CUT_OFF_MESSAGE,
         )
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
@@ -301,6 +304,8 @@ class _Inquiry:
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", self._last_error() or None
+        if error == ABANDONED and self._own_cause == CUT_OFF_MESSAGE:
+            wording = "given-up/shutdown"
         return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
 
     def _in_lane(self) -> Iterator[Reason]:

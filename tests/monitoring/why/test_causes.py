@@ -15,7 +15,13 @@ from django_backwave.base.ids import made_at
 from django_backwave.base.wordings import WORDINGS
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
-from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.outcome import (
+    NO_RUNNER_CAUSE,
+    SHUTDOWN_CAUSE,
+    SLOW_RUNNER_CAUSE,
+    Snoozed,
+    Unroutable,
+)
 from django_backwave.core.states import JobState
 from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks as steps
@@ -36,6 +42,7 @@ from tests.factories import (
     after,
     claim,
     claimed,
+    lapsed,
     new_job,
     ready,
     reclaimed,
@@ -218,6 +225,17 @@ def test_errors_are_named_by_class():
 def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
     settings.BACKWAVE = {"KEEP_DEAD": keep}
     assert reasons(tried(FAILED, max_attempts=1), after(9))[0].until == until
+
+
+def test_a_dead_letter_names_the_shutdown_that_cut_it_off():
+    job = lapsed(max_attempts=1)
+    Job.objects.update(cause=SHUTDOWN_CAUSE)
+    expire.expire(jitter=float, using="default", now=NOW)
+
+    [said] = why(job.job_id).reasons
+
+    assert (said.code, said.values["error"]) == ("given-up", "AttemptAbandoned")
+    assert "its worker shut down" in said.text
 
 
 def test_an_earlier_cancel_is_not_blamed():
