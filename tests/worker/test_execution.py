@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import sys
 
 import pytest
 
@@ -139,6 +141,38 @@ def test_no_exception_gets_out_and_ends_the_thread(attempt, error):
     assert failure(attempt(raising(error))).class_path.endswith(type(error).__name__)
 
 
+@pytest.mark.parametrize("code", [None, 0, False])
+def test_exit_status_0_is_a_return(attempt, code):
+    assert attempt(raising(SystemExit(code))).outcome == Succeeded(None)
+
+
+@pytest.mark.parametrize("code", [1, "0", "", 0.0])
+def test_what_python_would_not_exit_with_as_status_0_is_a_failure(attempt, code):
+    assert failure(attempt(raising(SystemExit(code)))).class_path == "builtins.SystemExit"
+
+
+@pytest.mark.parametrize("reason", [StopReason.SHUTDOWN, StopReason.TIMEOUT, StopReason.CANCEL])
+def test_an_exit_after_a_request_to_stop_is_no_success(attempt, reason):
+    def handler(context):
+        context._switch.request_stop(reason)
+        sys.exit(0)
+
+    assert failure(attempt(handler, takes_context=True)).class_path == "builtins.SystemExit"
+
+
+@pytest.mark.parametrize(
+    "on_signal", [lambda number, frame: sys.exit(0), lambda *_: sys.exit(0)], ids=["named", "starred"]
+)
+def test_an_exit_from_a_signal_handler_is_no_success(attempt, on_signal):
+    before = signal.signal(signal.SIGTERM, on_signal)
+    try:
+        report = attempt(lambda: signal.raise_signal(signal.SIGTERM))
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+    assert failure(report).class_path == "builtins.SystemExit"
+
+
 def test_snooze_is_no_failure(attempt):
     assert attempt(raising(Snooze(90))).outcome == Snoozed(90.0)
 
@@ -172,7 +206,7 @@ def test_give_up_is_a_final_failure(attempt):
         (ValueError(), {"retry_on": (OSError,)}, True),
         (OSError(), {"give_up_on": (OSError,)}, True),
         (TimeoutError(), {"give_up_on": (TimeoutError,), "retry_on": (OSError,)}, True),
-        (SystemExit(), {}, False),
+        (SystemExit(1), {}, False),
     ],
 )
 def test_only_some_exceptions_are_retried(attempt, error, options, final):

@@ -1,6 +1,7 @@
 """Runs the functions of steps, and decides whether an error is retried or is the step's failure."""
 
 import inspect
+import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -35,7 +36,7 @@ from django_backwave.features.steps.caught import last_failure, report_caught_st
 from django_backwave.features.steps.course import Course, Ending, note, with_result
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database.errors import is_outage, reads_old_snapshot
-from django_backwave.worker.running import outcomes
+from django_backwave.worker.running import exits, outcomes
 from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.writes import Run, is_write
 
@@ -129,8 +130,13 @@ class Functions:
         return done if atomic else marks.write(done)
 
     def _called(self, function: Callable[[], Any]) -> Any:
+        pid = os.getpid()
         try:
             return function()
+        except SystemExit as error:
+            if os.getpid() != pid or not exits.counts_as_return(error, self._attempt.switch):
+                raise
+            return None
         except RuntimeError as error:
             if self._course.coroutine is None or not _NO_LOOP.search(str(error)):
                 raise
@@ -149,7 +155,12 @@ class Functions:
             )
 
         async def wait() -> Any:
-            return await value
+            try:
+                return await value
+            except SystemExit as error:
+                if not exits.counts_as_return(error, self._attempt.switch):
+                    raise
+                return None
 
         return async_to_sync(wait)()
 

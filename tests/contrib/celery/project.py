@@ -179,7 +179,7 @@ def raises(what):
     note("start")
     errors = {"ignore": Ignore(), "reject": Reject("no"), "snooze": Snooze(5), "memory": MemoryError()}
     errors |= {"requeue": Reject("no", requeue=True), "bare retry": Retry()}
-    raise (errors | {"exit": SystemExit(1), "own exit": Exit(1)})[what]
+    raise (errors | {"exit": SystemExit(1), "exit 0": SystemExit(0), "own exit": Exit(1)})[what]
 
 
 @app.task(name="rejects", bind=True, acks_late=True)

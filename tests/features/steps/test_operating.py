@@ -40,7 +40,7 @@ def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(scene):
     assert (scene.end, scene.calls) == (("succeeded", [None, "sent"]), {"charge": 1, "ship": 2})
 
 
-@pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit()], ids=["done", "polling", "cut off"])
+@pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit(1)], ids=["done", "polling", "cut off"])
 def test_a_requeue_keeps_a_failure_that_a_step_has_followed(scene, refund):
     def code(context):
         try:

@@ -1,0 +1,31 @@
+"""Decides whether a ``sys.exit()`` in a handler counts as a return, as at the end of a management command."""
+
+import inspect
+from itertools import pairwise
+from traceback import walk_tb
+from types import FrameType
+
+from django_backwave.client.context import StopSwitch
+
+
+def counts_as_return(error: BaseException, switch: StopSwitch) -> bool:
+    """Whether an exception is an exit with status 0, of code that nobody has told to stop half way."""
+    if not isinstance(error, SystemExit) or switch.reason is not None:
+        return False
+    is_success = error.code is None or (isinstance(error.code, int) and error.code == 0)
+    return is_success and not _comes_from_signal_handler(error)
+
+
+def _comes_from_signal_handler(error: BaseException) -> bool:
+    """Many scripts answer SIGTERM with ``sys.exit(0)``, and the signal may reach a runner before its worker.
+
+    Python passes a signal handler the frame that it interrupts, so look for a call with that argument.
+    """
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return any(argument is caller for caller, called in pairwise(frames) for argument in _arguments(called))
+
+
+def _arguments(frame: FrameType) -> list[object]:
+    names, star_name, _, variables = inspect.getargvalues(frame)
+    starred = variables.get(star_name) if star_name else None
+    return [*map(variables.get, names), *(starred if isinstance(starred, tuple) else ())]
