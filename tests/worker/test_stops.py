@@ -44,6 +44,9 @@ REAL = {"BACKWAVE_TEST_REAL_GRACES": "yes"}
 #: For what must happen between the stop of the handlers and the exit, even on a busy machine.
 LONG_GRACE = {"BACKWAVE_TEST_STOP_GRACE": "8"}
 
+#: A program for --with that has its own use for SIGUSR1 and SIGUSR2, as Gunicorn has.
+SERVER = """sh -c 'trap "" USR1 USR2; echo serving; exec sleep 600'"""
+
 alone_or_supervised = pytest.mark.parametrize("form", [[], ["--processes", "1"]], ids=["alone", "supervised"])
 
 
@@ -55,29 +58,43 @@ def program_in(folder):
     "form",
     [
         pytest.param([], id="alone"),
-        pytest.param(["--with", "sleep 600"], id="with"),
+        pytest.param(["--with", SERVER], id="with"),
         pytest.param(["--processes", "2"], id="supervised", marks=EXTRA),
-        pytest.param(["--reload", "--with", "sleep 600"], id="reloading", marks=EXTRA),
+        pytest.param(["--reload", "--with", SERVER], id="reloading", marks=EXTRA),
     ],
 )
 @pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
 def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
-        job = enqueue("run_program", tmp_path)
-        program = program_in(tmp_path)
+        held = started(tmp_path / "held", "hold_obediently")
+        wait_until(lambda: "--with" not in form or process.said("serving"))
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             os.killpg(process.pid, number)
-        held = started(tmp_path / "held", "hold_obediently")
-        assert processes.alive(program)
+        job = enqueue("run_program", tmp_path)
+        assert processes.alive(program_in(tmp_path))
 
         os.killpg(process.pid, stop)
         process.wait_for("action=worker_stopping")
         held.go()
         assert exit_code(process) == 0
+        assert not process.said("action=child_died") + process.said("action=child_not_started")
 
     assert outcomes(job) == [(1, "released")]
     assert (read(job).failures, read(held.job).failures) == (0, 0)
     assert read(held.job).job_state is not JobState.RUNNING
+
+
+def test_a_user_signal_does_not_kill_a_child_that_is_still_importing(tmp_path):
+    in_a_child = """
+import os, signal
+
+if "BACKWAVE_LINE" in os.environ:
+    os.kill(os.getpid(), signal.SIGUSR1)
+"""
+    (project := Project(tmp_path)).write("config/settings.py", FILES["config/settings.py"] + in_a_child)
+    with project.manage("backwave_worker", "--processes", "1", "--drain") as process:
+        assert exit_code(process) == 0
+        process.wait_for("action=worker_started")
 
 
 def test_a_signal_that_the_project_handles_or_ignores_stays_its_own(tmp_path):

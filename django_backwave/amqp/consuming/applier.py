@@ -24,7 +24,7 @@ from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_outage, lock_timed_out, one_line, took_too_long
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
-from django_backwave.worker import clock
+from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.clean_up import CleanUp
@@ -180,7 +180,7 @@ class Applier[Delivery: Delivered]:
         for way in (self._together,) if is_one else (self._together, self._apart):
             try:
                 called = self._insist(partial(way, run))
-            except BaseException as error:  # as in a job, a handler's SystemExit is a failure
+            except BaseException as error:  # a handler's SystemExit too: the message's job judges it
                 if not is_one:
                     line = "action=batch_retried queue=%s messages=%s error=%s: %.200s"
                     logger.info(line, self._receiver.queue, len(run), type(error).__name__, one_line(error))
@@ -225,8 +225,8 @@ class Applier[Delivery: Delivered]:
         began = clock.monotonic()
         self._running, self._waiting_since = (known, began), None
         try:
-            # A copy, so that its language and time zone don't reach the next message.
-            self._context.copy().run(call, self._receiver, known.message, known.id, self._around)
+            context = startup_context.current.for_job(self._context)
+            context.run(call, self._receiver, known.message, known.id, self._around)
         except BaseException as error:
             if isinstance(alone(error), Snooze | Retry | GiveUp):
                 self._verdicts[known.row] = error

@@ -25,6 +25,7 @@ from django_backwave.management.serving import (
     try_heartbeat_file,
 )
 from django_backwave.management.sharding import ShardSafeCommand
+from django_backwave.worker import startup_context
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.ending import end_process
 
@@ -133,6 +134,7 @@ class Command(ShardSafeCommand):
 
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
         given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])
+        startup_context.remember(owns_process=self._ends_process)
         self._running = Consumer(broker, receivers, max_memory=most, parent=parent, **given)
         problem = self._running.run()
         self._end(problem, recycled=self._running.recycled, parent=parent)
