@@ -143,7 +143,7 @@ def test_no_exception_gets_out_and_ends_the_thread(attempt, error):
 
 @pytest.mark.parametrize("code", [None, 0, False])
 def test_exit_status_0_is_a_return(attempt, code):
-    assert attempt(raising(SystemExit(code))).outcome == Succeeded(None)
+    assert attempt(raising(SystemExit(code))).outcome == attempt(lambda: None).outcome
 
 
 @pytest.mark.parametrize("code", [1, "0", "", 0.0])
