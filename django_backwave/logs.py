@@ -1,12 +1,32 @@
-"""The package's loggers. They quote values, so that a line's ``field=value`` pairs can always be parsed."""
+"""The package's loggers.
+
+They quote values, so that a line's ``field=value`` pairs can always be parsed. They also copy the main fields
+to attributes of the record, which is where JSON formatters look.
+"""
 
 import json
 import logging
 import re
 from functools import lru_cache
+from typing import Any
 from uuid import UUID
 
 _PLACEHOLDER = re.compile(r"=?%[\d.]*[a-z]")
+
+#: A placeholder, with the name of the field if it is that field's whole value.
+_VALUE = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
+
+_FIXED_ACTION = re.compile(r"action=(\w+)")
+
+#: The record's attribute for each field of a line about a job. ``LogRecord`` has a ``name`` of its own.
+_JOB_ATTRIBUTES = {
+    "job": "job_id",
+    "name": "job_name",
+    "queue": "queue",
+    "attempt": "attempt",
+    "outcome": "outcome",
+    "seconds": "duration",
+}
 
 #: Types whose text never needs quotes. To make that of a UUID takes longer than to look at all other values.
 _ONE_WORD = frozenset({UUID, int})
@@ -15,6 +35,7 @@ _ONE_WORD = frozenset({UUID, int})
 def get_logger(part: str) -> logging.Logger:
     """Return the logger ``django_backwave.<part>``."""
     logger = logging.getLogger(f"django_backwave.{part}")
+    logger.addFilter(_add_attributes)  # first, so that they have no quotes
     logger.addFilter(_quote_fields)
     return logger
 
@@ -33,6 +54,26 @@ def quoted(value: object) -> object:
     if text.isprintable() and " " not in text and '"' not in text:
         return value
     return json.dumps(text, ensure_ascii=not text.isprintable())
+
+
+def _add_attributes(record: logging.LogRecord) -> bool:
+    action, positions = _attributes(str(record.msg))
+    values = {"action": action}
+    if isinstance(record.args, tuple):
+        values |= {positions[at]: each for at, each in enumerate(record.args) if at in positions}
+    for name, value in values.items():
+        # A record factory of the project's wins.
+        vars(record).setdefault(name, value if isinstance(value, int | float | None) else str(value))
+    return True
+
+
+@lru_cache(maxsize=256)
+def _attributes(template: str) -> tuple[Any, dict[int, str]]:
+    """Return a template's action unless that is an argument, and the attribute for each such position."""
+    fields = _VALUE.findall(template)
+    names = {"action": "action"} | (_JOB_ATTRIBUTES if "job" in fields else {})
+    fixed = _FIXED_ACTION.match(template)
+    return fixed and fixed[1], {at: names[field] for at, field in enumerate(fields) if field in names}
 
 
 def _quote_fields(record: logging.LogRecord) -> bool:

@@ -1,0 +1,51 @@
+"""The manual's `LOGGING` for JSON, in a real worker."""
+
+import json
+from importlib.util import find_spec
+
+import pytest
+
+from tests.docs.blocks import DOCS, blocks
+from tests.factories import ready
+from tests.worker.project import FILES, Project
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.not_on("postgres", "mysql"),
+    pytest.mark.skipif(find_spec("pythonjsonlogger") is None, reason="python-json-logger is not installed"),
+]
+
+JOBS = """
+from django_backwave import job
+
+
+@job
+def pay(works):
+    if not works:
+        raise ConnectionError("no gateway")
+"""
+
+
+def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
+    [logging] = (each.code for each in blocks(DOCS / "problems.md") if "JsonFormatter" in each.code)
+    project = Project(tmp_path)
+    project.write("config/settings.py", f"{FILES['config/settings.py']}\nDEBUG = False\n{logging}")
+    project.write("shop/jobs.py", JOBS)
+    paid, unpaid = (
+        ready(now=None, name="shop.jobs.pay", queue="card payments", payload=json.dumps(call), max_attempts=1)
+        for call in ({"args": [True], "kwargs": {}}, {"args": [False], "kwargs": {}})
+    )
+
+    with project.manage("backwave_worker", "--drain") as worker:
+        worker.wait_for("action=worker_stopped")
+        records = [json.loads(line) for line in worker.said("action=")]
+
+    assert all(each["message"].startswith(f"action={each['action']} ") for each in records)
+    ends = {each["job_id"]: each for each in records if each["action"] == "attempt_ended"}
+    for job, outcome, error in ((paid, "succeeded", None), (unpaid, "failed", "builtins.ConnectionError")):
+        facts = [
+            ends[str(job.pk)][name] for name in ("job_name", "queue", "attempt", "outcome", "error_class")
+        ]
+        assert facts == ["shop.jobs.pay", "card payments", 1, outcome, error]
+        assert isinstance(ends[str(job.pk)]["duration"], float)
