@@ -719,6 +719,18 @@ def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
         assert re.search(rf"Ask backwave_why about [^.]*{job.id}", run(command, *options)[1])
 
 
+def test_the_status_says_once_what_is_wrong_with_the_dead_letter_that_it_names(clock, request):
+    scene = Scene(clock, request)
+    job = WAYS["dead-lettered"].make(scene)
+    scene.announce()
+
+    *_, wrong, ask = run("status")[1].splitlines()
+
+    assert job.id in ask
+    assert wrong == f"Queue {job.task.queue_name}: jobs dead-lettered or quarantined: 1."
+    assert run("status", "--max-dead=0")[1].count(wrong) <= 1
+
+
 def test_every_rule_has_a_row():
     elsewhere = {"many-due", "database-locked"}  # the second needs another connection: test_write_lock.py
 

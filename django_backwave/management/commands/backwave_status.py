@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -24,6 +24,7 @@ from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.monitoring.reads.figures import Bounds, Figures
+from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
 
 #: A bound that no count reaches.
@@ -102,7 +103,7 @@ class Command(AnsweringCommand, ShardedCommand):
         found, (beyond, others) = numbers(figures), _verdicts(figures, thresholds)
         problems, warnings = _texts(beyond, others)
         # The table counts dead jobs without a warning, so one of them is named in any case.
-        asks = [(figures, partial(ask_why, chain(beyond, others, rules.found(figures, ["given-up"]))))]
+        asks = [(figures, partial(_ask_also_about_dead_letters, figures, [*beyond, *others]))]
         for using in other_databases(options["database"]):
             other, away = Figures(using, bounds), ["The database does not answer."]
             verdicts = other.read(partial(_verdicts, other, thresholds))
@@ -169,6 +170,14 @@ def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[Conc
     told = {id(each) for each in problems}
     others = [each for each in found if id(each) not in told and _is_warning(each)]
     return _worst(problems), others
+
+
+def _ask_also_about_dead_letters(figures: Figures, shown: list[Concern]) -> str:
+    """Return the jobs to ask about, after a line that says what is wrong with those that have none yet."""
+    texts = {each.text for each in shown}
+    unexplained = (each for each in rules.found(figures, ["given-up"]) if each.text not in texts)
+    dead = list(islice(unexplained, max(0, MOST_NAMED - len(shown))))
+    return "\n".join([*(each.text for each in dead), ask_why([*shown, *dead])])
 
 
 def _texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], list[str]]:
