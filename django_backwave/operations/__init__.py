@@ -52,6 +52,7 @@ from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, JobStat
 from django_backwave.core.user_input import Name, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.operations import conditions
+from django_backwave.operations.by_id import ById
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
@@ -98,9 +99,7 @@ class Matched:
     before: UUID | None
 
 
-def cancel(
-    job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
-) -> dict[UUID, CancelResult]:
+def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[CancelResult]:
     """Cancel jobs (G8), and return what that did to each one that exists.
 
     A job that waits never runs. The handler of a running job is asked to stop.
@@ -122,7 +121,7 @@ def cancel(
 
 def requeue(
     job_ids: Iterable[UUID | str], *, reset_failures: bool = True, actor: str = "", using: str | None = None
-) -> dict[UUID, RequeueResult]:
+) -> ById[RequeueResult]:
     """Let dead-lettered, quarantined and cancelled jobs run again; return what that did to each.
 
     A job is due now, unless it has never started and its due time is still to come. Its expiry is removed.
@@ -152,7 +151,7 @@ def discard(
     done: bool | None = None,
     actor: str = "",
     using: str | None = None,
-) -> dict[UUID, DiscardResult]:
+) -> ById[DiscardResult]:
     """Close dead-lettered and quarantined jobs without running them; return what that did to each.
 
     They become CANCELLED. No signal is sent, and no reaction is enqueued.
@@ -175,9 +174,7 @@ def discard(
     return _where_they_are(closing, job_ids, using)
 
 
-def run_again(
-    job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
-) -> dict[UUID, RunAgain]:
+def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[RunAgain]:
     """Enqueue the work of jobs with keys as new generations; return what that did for each.
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
@@ -206,7 +203,7 @@ def run_again(
 
 def reschedule(
     job_ids: Iterable[UUID | str], due_at: datetime, *, actor: str = "", using: str | None = None
-) -> dict[UUID, RescheduleResult]:
+) -> ById[RescheduleResult]:
     """Set the due time of jobs that wait to run; return the result for each one that exists.
 
     A job keeps its expiry, even if that comes before the new time, and still waits for its parents.
@@ -231,7 +228,7 @@ def reschedule(
 
 def run_now(
     job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
-) -> dict[UUID, RescheduleResult]:
+) -> ById[RescheduleResult]:
     """Make jobs that wait to run due now, even before their parents; return the result for each.
 
     Args:
@@ -256,7 +253,7 @@ def change(
     queue: str | None = None,
     actor: str = "",
     using: str | None = None,
-) -> dict[UUID, ChangeResult]:
+) -> ById[ChangeResult]:
     """Give jobs that wait to run another priority, queue, or both; return what that did to each.
 
     Args:
@@ -591,7 +588,7 @@ def discard_matching(
 
 def _where_they_are[Result](
     operation: Callable[..., dict[UUID, Result]], job_ids: Iterable[UUID | str], using: str | None
-) -> dict[UUID, Result]:
+) -> ById[Result]:
     """Carry out an operation in the given database, or else in each shard that has some of the jobs."""
     from django_backwave.store.operate import foreign
 
@@ -599,10 +596,10 @@ def _where_they_are[Result](
     if using or not conf.shards():
         using = using or conf.jobs_database()
         will_write(using)
-        return operation(ids, using=using)
+        return ById(operation(ids, using=using))
     found = placement.of_jobs(ids)
     foreign.refuse(found)  # the caller can't know which shards an id leads to
-    return {id: result for alias, its in found.items() for id, result in operation(its, using=alias).items()}
+    return ById(item for alias, its in found.items() for item in operation(its, using=alias).items())
 
 
 def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) -> Matched:
