@@ -363,6 +363,8 @@ def test_a_transaction_elsewhere_alone_is_refused(settings):
     assert Job.objects.using("other").count() == 0
 
 
-def test_a_delay_is_added_to_now_by_the_caller():
-    with pytest.raises(InvalidJob, match=r"must be a datetime, got datetime\.timedelta"):
-        handlers.echo.using(run_after=timedelta(hours=1))
+def test_a_delay_must_be_a_timedelta():
+    with pytest.raises(
+        InvalidJob, match=r"must be a datetime, got 3600\. For a delay, give @job a timedelta"
+    ):
+        handlers.echo.using(run_after=3600)

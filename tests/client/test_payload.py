@@ -240,7 +240,7 @@ def test_a_local_time_out_of_range_is_refused(settings, at):
         payload.instant_of(at, WHERE)
 
 
-@pytest.mark.parametrize("at", [date(2026, 3, 1), timedelta(hours=1), 60, "2026-03-01"])
+@pytest.mark.parametrize("at", [date(2026, 3, 1), 60, "2026-03-01"])
 def test_a_run_after_must_be_a_datetime(at):
-    with pytest.raises(InvalidJob, match=r"must be a datetime, got .* For a delay add a timedelta to"):
+    with pytest.raises(InvalidJob, match=r"must be a datetime, got .* For a delay, give @job a timedelta"):
         payload.check_run_after(at, WHERE)

@@ -1,0 +1,47 @@
+"""Handles a ``run_after`` that is a duration, which counts from the enqueue by the database's clock."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from django_backwave.base.instants import for_users
+from django_backwave.client import payload
+from django_backwave.core.bounds import LONGEST
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import InvalidJob
+
+if TYPE_CHECKING:
+    from django_backwave.client.jobs import BackWaveTask
+
+
+def checked(task: BackWaveTask, delay: timedelta) -> timedelta | None:
+    """Return a delay as a task keeps it: None if the job is due immediately. Raises InvalidJob."""
+    what = f"run_after of {task.module_path}"
+    if task.json_only:
+        raise InvalidJob(
+            f"{what} must be a datetime, got {payload.shown(delay)}, because Django's @task takes no other. "
+            "Add the timedelta to django.utils.timezone.now(), or define the function with @job."
+        )
+    if delay.total_seconds() > LONGEST:
+        raise InvalidJob(f"{what} must be at most {LONGEST:,} seconds, got {payload.shown(delay)}.")
+    return delay if delay > timedelta() else None
+
+
+def due_time_added(
+    task: BackWaveTask, jobs: Sequence[NewJob], *, using: str
+) -> tuple[BackWaveTask, list[NewJob]]:
+    """Return a task with a delay, and its jobs, with the time at which that delay ends if it begins now."""
+    from django_backwave.store.database import clock, transactions  # this module may load before the models
+
+    delay = task.delay or timedelta()
+    if isinstance(task.expires, float | int) and task.expires <= delay.total_seconds():
+        raise InvalidJob(
+            f"expires of {task.module_path} must be longer than run_after, because both count from the "
+            f"enqueue; got {task.expires:g} and {delay.total_seconds():g} seconds."
+        )
+    with transactions.dropping_lost(using):
+        due = clock.read(using) + delay
+    payload.expiry_of(task.expires, due, task.module_path)
+    return task.with_checked(run_after=for_users(due)), [job._replace(run_after=due) for job in jobs]
