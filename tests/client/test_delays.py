@@ -5,11 +5,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_backwave import JobState, Limit, enqueue_many, job, schedule
+from django_backwave import JobState, Limit, enqueue_many, job
 from django_backwave.compat import task
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
+from tests.features.schedules.support import declare
 
 pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
 
@@ -102,4 +103,4 @@ def test_what_cannot_have_a_delay_says_so(settings):
     with pytest.raises(InvalidJob, match="Django's @task takes no other"):
         task(portable).using(run_after=MINUTES)
     with pytest.raises(InvalidSchedule, match="Leave out run_after"):
-        schedule(remind.using(run_after=MINUTES), "@daily")
+        declare(remind.using(run_after=MINUTES), "@daily")
