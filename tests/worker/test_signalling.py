@@ -21,10 +21,11 @@ from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.compat import TaskResultStatus, task_finished, task_started, tasks_logger
-from django_backwave.core.outcome import timed_out
+from django_backwave.core.outcome import SHUTDOWN_CAUSE, timed_out
 from django_backwave.core.protocol import Report, Verdict
+from django_backwave.models import Job
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
-from django_backwave.store.expire import expire
+from django_backwave.store.expire import expire, expire_dead
 from django_backwave.worker import clock, signalling
 from django_backwave.worker import reporter as reporter_module
 from django_backwave.worker.reporter import Reporter
@@ -253,6 +254,27 @@ def test_a_lapsed_lease(reporter, heard, most, signals):
         result = heard[1][2]["task_result"]
         assert result.state is JobState.DEAD_LETTERED
         assert result.errors[0].exception_class_path.endswith("AttemptAbandoned")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_counts(reporter, heard):
+    job = lapsed()
+    Job.objects.update(cause=SHUTDOWN_CAUSE)
+
+    reporter.leases_expired(expire(jitter=float, using="default", now=NOW))
+
+    assert reporter.said()
+    assert (names(heard), row(job).failures) == (["abandoned"], 0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_supervisors_hand_back_sends_no_signal(reporter, heard):
+    lapsed()
+
+    reporter.leases_expired(expire_dead(WORKER, ordered=True, jitter=float, using="default", now=NOW))
+
+    assert reporter.said()
+    assert not heard
 
 
 # Receivers.
