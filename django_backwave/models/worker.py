@@ -15,6 +15,9 @@ from django_backwave.models.readable import Readable
 #: ignore it.
 STRICT_KEY = "worker:strict"
 
+#: The same for a worker whose own connections lead through a pooler.
+POOLED_KEY = "worker:pooled"
+
 
 def _are_names(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
@@ -44,7 +47,8 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     # The ids of the schedules that its code declares; null if it does not look at schedules.
     schedules = JSONTextField(_("schedules"), null=True)
-    # The time of each of those, by id; null for a release that does not tell. It also holds ``STRICT_KEY``.
+    # The time of each of those, by id; null for a release that does not tell.
+    # It also holds ``STRICT_KEY`` and ``POOLED_KEY``.
     rules = JSONTextField(_("times of schedules"), null=True)
     # The names of the limits that its code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
@@ -90,6 +94,11 @@ class Worker(models.Model):
                 case [str(job), str(name), int(seconds) | float(seconds)] if 0 <= seconds < LONGEST:
                     found.append(Unleased(job, name, seconds))
         return found
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether it says that its own connections lead through a pooler."""
+        return isinstance(self.rules, dict) and self.rules.get(POOLED_KEY) is True
 
     def free_slots(self, leases: int) -> int:
         """Return how many slots are free while it holds so many leases. It may have claimed ahead."""

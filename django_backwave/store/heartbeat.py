@@ -7,7 +7,7 @@ from typing import Any
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Consumer, Worker
-from django_backwave.models.worker import STRICT_KEY, Unleased
+from django_backwave.models.worker import POOLED_KEY, STRICT_KEY, Unleased
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
@@ -52,6 +52,7 @@ def announce(
     queues: Sequence[str] | None,
     excluded: Sequence[str] = (),
     strict: bool = False,
+    pooled: bool = False,
     names: Sequence[str],
     schedules: Sequence[str] | None = None,
     rules: dict[str, str] | None = None,
@@ -65,6 +66,7 @@ def announce(
 ) -> None:
     """Write the worker's own row, which says that it lives and what it serves."""
     away_since = None if link_away_for is None else clock.after(clock.read(using, now), -link_away_for)
+    flags = {key: True for key, is_set in ((STRICT_KEY, strict), (POOLED_KEY, pooled)) if is_set}
     values: dict[str, Any] = {
         "seen_at": clock.instant(using, now),
         "link_away_since": away_since,
@@ -72,7 +74,7 @@ def announce(
         "excluded_queues": list(excluded) or None,
         "names": list(names),
         "schedules": schedules,
-        "rules": {**(rules or {}), STRICT_KEY: True} if strict else rules,
+        "rules": {**(rules or {}), **flags} if flags else rules,
         "limits": list(limits),
         "unleased": [list(each) for each in unleased] or None,
         "concurrency": concurrency,

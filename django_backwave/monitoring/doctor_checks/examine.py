@@ -68,7 +68,7 @@ def groups(
     yield Group(("future-rows",), lambda: future.check_future(sample(), using=using, now=now))
     yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
     yield Group(("standbys",), partial(server.check_standbys, using=using))
-    yield Group(("pooler",), partial(server.check_pooler, using=using))
+    yield Group(("pooler",), partial(workers.check_pooler, using=using, now=now))
     yield Group(("writers",), partial(writers.check_writers, using=using))
 
 

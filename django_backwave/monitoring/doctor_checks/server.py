@@ -1,4 +1,4 @@
-"""Checks of the server: dead rows, old transactions, its clock, notifications, standbys and pooler."""
+"""Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -170,23 +170,6 @@ def check_standbys(*, using: str) -> Iterator[Result]:
         )
     elif hidden:
         raise Unavailable(f"the state of {counted(hidden, 'standby')} is hidden", _READ_ALL_STATS)
-
-
-def check_pooler(*, using: str) -> Iterator[Result]:
-    """Advise a direct connection for the workers if this alias leads through a pooler such as PgBouncer."""
-    connection = connections[using]
-    if connection.vendor != "postgresql":
-        return
-    # A pooler gives its client a made-up process id at login, because the real one changes.
-    if _row(using, "SELECT pg_backend_pid()") != (connection.connection.info.backend_pid,):
-        yield Result(
-            check="pooler",
-            severity=Severity.NOTE,
-            text=f"The alias {using!r} leads through a connection pooler. In transaction mode, jobs that "
-            "wait for a frozen worker's locks can fill the pool, and then no worker behind it can free them.",
-            remedy="Unless you already do, start the workers with --database and a second alias that "
-            "connects directly to the same database.",
-        )
 
 
 def _row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:

@@ -51,3 +51,18 @@ def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterato
             remedy="Find out why they died or can't reach the database. This warning disappears after an "
             "hour.",
         )
+
+
+def check_pooler(*, using: str, now: datetime | None) -> Iterator[Result]:
+    """Advise a direct connection for the workers that connect through a pooler such as PgBouncer."""
+    pooled = [each for each in monitor.live_workers(using=using, now=now) if each.is_pooled]
+    if pooled:
+        yield Result(
+            check="pooler",
+            severity=Severity.NOTE,
+            text=f"A connection pooler is in front of {counted(len(pooled), 'worker')}, such as "
+            f"{pooled[0].name}. In transaction mode, jobs that wait for a frozen worker's locks can fill the "
+            "pool, and then no worker behind it can free them.",
+            remedy="Start the workers with --database and a second alias that connects directly to the same "
+            "database.",
+        )
