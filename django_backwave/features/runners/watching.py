@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
     NOT_BEGUN_CAUSE,
+    RUNNER_KILLED_MESSAGE,
     SLOW_RUNNER_CAUSE,
     ErrorInfo,
     Failed,
@@ -376,7 +377,11 @@ class WatchingExecution(Execution):
             return InDoubt(error)  # only the history knows whether the COMMIT has landed
         if death.reason is StopReason.TIMEOUT:
             return TimedOut(error)
-        return Failed(error) if death.reason is None else outcomes.stopped(self)
+        if death.reason is None:
+            return Failed(error)
+        if self.switch.reason is StopReason.SHUTDOWN:
+            return Released(message=RUNNER_KILLED_MESSAGE)  # a step may have run without a record
+        return outcomes.stopped(self)
 
     def report_of_end(self) -> Report:
         """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""

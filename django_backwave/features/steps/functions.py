@@ -3,6 +3,7 @@
 import inspect
 import os
 import re
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
@@ -110,7 +111,8 @@ class Functions:
 
         self._around = marks.other_transactions
         try:
-            done = marks.write_with(work) if atomic else work()
+            with self._recording_deletions_at_shutdown(step):
+                done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
             # This may recur in each attempt, so it must count as a failure.
@@ -128,6 +130,18 @@ class Functions:
                 raise
             return self._failed(step, error, most)
         return done if atomic else marks.write(done)
+
+    @contextmanager
+    def _recording_deletions_at_shutdown(self, step: StepRecord) -> Iterator[None]:
+        """If a shutdown stops the step, record which arguments' rows it has deleted, so the job can go on."""
+        try:
+            yield
+        except (Stopped, CancelledError):
+            if self._attempt.switch.reason is StopReason.SHUTDOWN:
+                with suppress(DatabaseError, InterfaceError, LeaseGone):
+                    if self._marks.deleted.look() and self._marks.commits_at_once:
+                        self._marks.write(step, advances=False)
+            raise
 
     def _called(self, function: Callable[[], Any]) -> Any:
         pid = os.getpid()

@@ -86,6 +86,31 @@ def close_in_process(context, account: Account, folder, obedient):
     return _close(context, account, folder, obedient)
 
 
+@job(takes_context=True, steps=["delete"])
+async def close_in_coroutine(context, account: Account, folder, obedient):
+    async def delete():
+        await Account.objects.filter(pk=account.pk).adelete()
+        append(Path(folder) / "journal", f"deleted {os.getpid()}")
+        if context.attempt == 1:
+            await asyncio.Event().wait()
+
+    await context.astep("delete", delete)
+    return "closed"
+
+
+@job(takes_context=True, steps=["prepare", "charge"])
+def charge(context, account: Account, folder, stops_in_step):
+    def wait_for_stop():
+        append(Path(folder) / "journal", f"waiting {os.getpid()}")
+        while context.attempt == 1:
+            context.raise_if_stopped()
+            time.sleep(0.05)
+
+    context.step("prepare", wait_for_stop if stops_in_step else int)
+    wait_for_stop()
+    context.step("charge", lambda: Entry.objects.create(key=account.pk).pk)
+
+
 @job(takes_context=True, steps=["pause"])
 def sleeper(context, seconds):
     context.sleep("pause", seconds)

@@ -13,7 +13,7 @@ from django_backwave import operations, send_event
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
 from tests.app.models import Account, Entry
-from tests.features.steps.processes import close_in_process, close_in_thread
+from tests.features.steps.processes import charge, close_in_coroutine, close_in_process, close_in_thread
 from tests.features.steps.workers import (
     crash_at_each_place,
     enqueue,
@@ -83,6 +83,8 @@ def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_p
         pytest.param(close_in_thread, False, [], "abandoned", id="alone"),
         pytest.param(close_in_thread, True, [], "released", id="obedient"),
         pytest.param(close_in_process, False, [], "released", id="killed runner"),
+        pytest.param(close_in_process, True, [], "released", id="obedient runner"),
+        pytest.param(close_in_coroutine, True, [], "released", id="cancelled coroutine"),
     ],
 )
 def test_a_job_goes_on_after_a_deploy_interrupted_the_step_that_deleted_its_argument(
@@ -100,6 +102,24 @@ def test_a_job_goes_on_after_a_deploy_interrupted_the_step_that_deleted_its_argu
         wait_until(lambda: read(job).job_state.is_terminal)
 
     assert outcomes(job) == [(1, outcome), (2, "succeeded")]
+
+
+@pytest.mark.parametrize("stops_in_step", [True, False], ids=["in a step", "between steps"])
+def test_a_row_that_somebody_else_deletes_after_a_deploy_ends_the_job(tmp_path, stops_in_step):
+    account = Account.objects.create(cents=1)
+    job = Job.objects.get(pk=charge.enqueue(account, str(tmp_path), stops_in_step).id)
+    with worker("--shutdown-timeout", "0", BACKWAVE_TEST_STOP_GRACE="60") as process:
+        reached(tmp_path, "waiting")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+    account.delete()
+
+    with worker():
+        wait_until(lambda: read(job).job_state.is_terminal)
+
+    assert outcomes(job) == [(1, "released"), (2, "failed")]
+    assert read(job).cause.startswith("RowGone")
+    assert not Entry.objects.exists()
 
 
 def test_twenty_sleepers_leave_their_one_slot_to_others():
