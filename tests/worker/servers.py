@@ -60,20 +60,32 @@ listen_port = {port}
 unix_socket_dir =
 auth_type = any
 pool_mode = {mode}
+query_wait_timeout = {wait}
 ignore_startup_parameters = {ignored}
 """
 
 
 @contextmanager
 def pgbouncer(
-    server: PostgresServer, folder: Path, *, ignored: str, mode: str = "transaction", size: int = 1
+    server: PostgresServer,
+    folder: Path,
+    *,
+    ignored: str,
+    mode: str = "transaction",
+    size: int = 1,
+    wait: int = 120,
 ) -> Iterator[int]:
-    """Run a PgBouncer with so many sessions before a server, and give its port."""
+    """Run a PgBouncer with so many sessions before a server, and give its port.
+
+    ``wait``: seconds after which it gives up a query that has got no session.
+    """
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     assert program, "This test needs PgBouncer: apt-get install pgbouncer"
     file, port = folder / "pgbouncer.ini", free_port()
     address = urlsplit(server.url("postgres"))
-    file.write_text(PGBOUNCER.format(server=address, port=port, ignored=ignored, mode=mode, size=size))
+    file.write_text(
+        PGBOUNCER.format(server=address, port=port, ignored=ignored, mode=mode, size=size, wait=wait)
+    )
     user = ["-u", UNPRIVILEGED] if os.geteuid() == 0 else []
     process = Process([program, *user, str(file)], dict(os.environ))
     try:

@@ -6,6 +6,7 @@ import socket
 import struct
 import threading
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import MagicMock, patch
 
@@ -229,6 +230,18 @@ class TestBehindAPooler:
             proxy.refuse(b"\0nobody\0", answer=b"")
 
             assert outcomes(wait_for_state(job, JobState.SUCCEEDED)) == [(1, "succeeded")]
+
+    def test_a_first_query_that_the_pooler_gives_up_counts_as_a_full_server(self, server, tmp_path):
+        with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="", wait=1) as port:
+            made = connections["direct"].copy("crowded")
+            connect = partial(made.Database.connect, **made.get_connection_params() | {"port": port})
+            with closing(connect()) as holder:
+                holder.cursor().execute("SELECT 1")  # its transaction keeps the only session
+
+                with pytest.raises(made.Database.Error) as raised:
+                    poolers.Opener(made, connect).open(within=None)
+
+        assert is_full(raised.value)
 
     def test_only_a_pooler_that_reuses_sessions_counts_as_one(self, server, tmp_path, monkeypatch):
         def knock(port, alias, *, makes_up_ids=False):

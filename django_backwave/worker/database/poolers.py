@@ -73,7 +73,8 @@ def _ask(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
         try:
             pid, age = session_of(raw)
         finally:
-            raw.rollback()  # sends nothing, unless an unknown wrapper has kept ``autocommit`` to itself
+            with suppress(Exception):  # on a lost connection, its error would hide the pooler's reason
+                raw.rollback()  # sends nothing, unless an unknown wrapper has kept ``autocommit`` to itself
         if pid == raw.info.backend_pid:
             _direct.add(alias)
         elif age > clock.monotonic() - began:  # a proxy that pools nothing may make up process ids too
