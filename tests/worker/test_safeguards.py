@@ -157,6 +157,32 @@ def lose(made):
     made.close()
 
 
+class OraclesConnection:
+    """A driver's connection with the attributes of MySQL Connector/Python's."""
+
+    def __init__(self, raw):
+        self._raw, self.connection_id = raw, raw.thread_id()
+
+    def __getattr__(self, name):
+        if name in ("thread_id", "open", "fileno"):
+            raise AttributeError(name)
+        return getattr(self._raw, name)
+
+
+@pytest.mark.only_on("mysql")
+def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
+    job = claimed()
+    with closing(connection.copy()) as its:
+        for _ in range(2):
+            its.ensure_connection()
+            its.connection = OraclesConnection(its.connection)
+            safeguards._safeguard(its)
+            its.set_autocommit(False)
+
+            assert query(its, job, "SELECT CONNECTION_ID()") == attempt_sessions.session_id(its)
+            its.close()
+
+
 def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
     job = claimed()
     with session() as sibling, session() as its:

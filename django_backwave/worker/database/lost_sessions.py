@@ -60,7 +60,9 @@ def end_previous(connection: Any) -> None:
 
 def _may_be_lost(raw: Any, vendor: str) -> bool:
     """Only psycopg 3 tells a lost connection from one that was closed."""
-    return bool(getattr(raw, "broken", raw.closed) if vendor == "postgresql" else not raw.open)
+    if vendor == "postgresql":
+        return bool(getattr(raw, "broken", raw.closed))
+    return not getattr(raw, "open", False)  # MySQL Connector/Python lacks the attribute
 
 
 def _end(key: AttemptKey, lost: int, connection: Any) -> None:
