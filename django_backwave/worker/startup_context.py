@@ -40,6 +40,17 @@ _IMMUTABLE = (
 
 _DECIMAL_OPTIONS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 
+#: Python's own defaults, which a project may have changed in ``decimal.DefaultContext``.
+_STANDARD_DECIMAL_CONTEXT = decimal.Context(
+    prec=28,
+    rounding=decimal.ROUND_HALF_EVEN,
+    Emin=-999_999,
+    Emax=999_999,
+    capitals=1,
+    clamp=0,
+    traps=[decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow],
+)
+
 
 class StartupContext:
     """What one context has set, as far as it can be set again in any other."""
@@ -91,7 +102,11 @@ def _script_prefix() -> Iterator[_Setter]:
 
 
 def _decimal_context() -> Iterator[_Setter]:
+    """The current context may be older than a change of ``DefaultContext``, and must not undo that."""
     chosen = decimal.getcontext().copy()
+    for name in _DECIMAL_OPTIONS:
+        if getattr(chosen, name) == getattr(_STANDARD_DECIMAL_CONTEXT, name):
+            setattr(chosen, name, getattr(decimal.DefaultContext, name))
     if any(getattr(chosen, name) != getattr(decimal.DefaultContext, name) for name in _DECIMAL_OPTIONS):
         yield lambda: decimal.setcontext(chosen.copy())
 

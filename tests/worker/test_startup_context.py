@@ -36,6 +36,18 @@ def test_run_jobs_passes_on_the_rounding_and_the_prefix_but_nothing_of_a_request
         assert result.output == ["2.67", "/shop/", None, settings.LANGUAGE_CODE]
 
 
+@pytest.mark.django_db
+@pytest.mark.parametrize("precision", [28, 12], ids=["untouched", "with another option"])
+def test_a_default_for_new_threads_holds_although_the_main_thread_is_older(monkeypatch, precision):
+    result = invoice.enqueue()
+    with decimal.localcontext(prec=precision):
+        monkeypatch.setattr(decimal.DefaultContext, "rounding", decimal.ROUND_HALF_UP)
+        run_jobs()
+
+    result.refresh()
+    assert result.output[0] == "2.67"
+
+
 @pytest.mark.parametrize(
     ("value", "is_passed_on"),
     [("acme", True), ((1, frozenset({2.0})), True), ((1, []), False), ({}, False), (object(), False)],
