@@ -38,8 +38,11 @@ class _Explainer:
         try:
             return run(sql, params, many, context)
         except DatabaseError as error:
-            if "django_backwave_" in str(sql) and is_missing_from_schema(error):
-                error.add_note(self._remedy(context["connection"].alias))
+            remedy = self._remedy(context["connection"].alias)
+            # On SQLite, Django raises a second error while it leaves the migration, and prints that last.
+            follows_ours = remedy in getattr(error.__cause__, "__notes__", ())
+            if follows_ours or ("django_backwave_" in str(sql) and is_missing_from_schema(error)):
+                error.add_note(remedy)
             raise
 
     def _remedy(self, alias: str) -> str:

@@ -51,8 +51,8 @@ def migrate_with(tmp_path, monkeypatch, settings):
 
 
 def printed(raised):
-    """On SQLite, Django raises a second error while it leaves the migration."""
-    return "".join(traceback.format_exception(raised.value))
+    """Return the last lines of the traceback, where people look."""
+    return "".join(traceback.format_exception_only(raised.value))
 
 
 @pytest.mark.parametrize("start", ["zero", NAMES[0]], ids=["no table", "no column"])
