@@ -148,17 +148,8 @@ def start(
     apart: bool = False,
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Start a child that inherits the ``handles``. ``apart`` keeps Ctrl-C from it. Raises OSError.
-
-    The child must unblock the ``USER_SIGNALS``, which would otherwise kill it while it imports the project.
-    """
-    mask = block_signals(USER_SIGNALS)
-    try:
-        return subprocess.Popen(  # noqa: S603
-            command, env=environment, pass_fds=handles, start_new_session=apart, **options
-        )
-    finally:
-        set_signal_mask(mask)
+    """Start a child that inherits the ``handles``. ``apart`` keeps Ctrl-C from it. Raises OSError."""
+    return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
 
 
 def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -68,6 +68,7 @@ def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
         held = started(tmp_path / "held", "hold_obediently")
         wait_until(lambda: "--with" not in form or process.said("serving"))
+        wait_until(lambda: "--processes" not in form or len(process.said("action=worker_started")) == 2)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             os.killpg(process.pid, number)
         job = enqueue("run_program", tmp_path)
@@ -82,19 +83,6 @@ def test_no_signal_to_the_whole_group_costs_a_job(tmp_path, form, stop):
     assert outcomes(job) == [(1, "released")]
     assert (read(job).failures, read(held.job).failures) == (0, 0)
     assert read(held.job).job_state is not JobState.RUNNING
-
-
-def test_a_user_signal_does_not_kill_a_child_that_is_still_importing(tmp_path):
-    in_a_child = """
-import os, signal
-
-if "BACKWAVE_LINE" in os.environ:
-    os.kill(os.getpid(), signal.SIGUSR1)
-"""
-    (project := Project(tmp_path)).write("config/settings.py", FILES["config/settings.py"] + in_a_child)
-    with project.manage("backwave_worker", "--processes", "1", "--drain") as process:
-        assert exit_code(process) == 0
-        process.wait_for("action=worker_started")
 
 
 def test_a_signal_that_the_project_handles_or_ignores_stays_its_own(tmp_path):

@@ -67,19 +67,10 @@ def stop_signals() -> list[signal.Signals]:
     return [*system.STOP_SIGNALS, *others]
 
 
-def ignore_user_signals() -> None:
-    """Make SIGUSR1 and SIGUSR2 harmless for the rest of this process's life.
+def ignore_user_signals() -> list[signal.Signals]:
+    """Make those harmless that the project doesn't handle, and return them. Only the main thread can.
 
-    Until now they were blocked if ``system.start`` has started this process.
-    """
-    _catch_user_signals()
-    system.set_signal_mask(system.block_signals(()) - set(system.USER_SIGNALS))
-
-
-def _catch_user_signals() -> list[signal.Signals]:
-    """Catch those that the project doesn't handle, and return them. Only the main thread can.
-
-    Subprocesses would inherit SIG_IGN, and some wait for such a signal: ``xvfb-run`` would hang.
+    They are caught, because subprocesses would inherit SIG_IGN, with which ``xvfb-run`` hangs.
     """
     if threading.current_thread() is not threading.main_thread():
         return []
@@ -106,7 +97,7 @@ def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
         return
     _watch_forks()
     outer = dict(_caught)
-    ignored = _catch_user_signals()
+    ignored = ignore_user_signals()
     for number in stop_signals():
         _caught[number] = signal.signal(number, handler)
     try:
