@@ -34,9 +34,8 @@ def _half_set_up() -> Iterator[CheckMessage]:
     is_named = conf.is_set("CELERY_APP") and conf.value("CELERY_APP")
     urls = [getattr(settings, name, None) for name in ("CELERY_BROKER_URL", "BROKER_URL")]
     if is_named and find_spec("celery") is None:
-        yield _error(
-            'BACKWAVE["CELERY_APP"] is set, but Celery is not installed.', "Install the extra [celery]."
-        )
+        hint = "Install the extra [celery], or Celery itself: pip install celery."
+        yield _error('BACKWAVE["CELERY_APP"] is set, but Celery is not installed.', hint)
     elif _has_ours([*urls, os.environ.get("CELERY_BROKER_URL")]):
         hint = 'Set it to what follows "celery -A".'
         yield _error('Celery\'s broker is backwave://, but BACKWAVE["CELERY_APP"] is not set.', hint)

@@ -1,0 +1,77 @@
+"""Hints that name a Celery setting as this app reads it, which depends on how the app is configured."""
+
+import os
+from typing import Any
+
+#: The names that an app without a namespace reads from Django's settings, or from a module of Celery 3.
+_OLD_NAMES = {
+    "broker_transport": "BROKER_TRANSPORT",
+    "broker_url": "BROKER_URL",
+    "broker_write_url": "BROKER_WRITE_URL",
+    "result_backend": "CELERY_RESULT_BACKEND",
+    "task_protocol": "CELERY_TASK_PROTOCOL",
+    "task_queues": "CELERY_QUEUES",
+}
+
+
+def for_broker(app: Any) -> str:
+    """Return the steps that make an app send its tasks to ``backwave://``."""
+    steps = [_how_to_set(app, "broker_url", '"backwave://"', argument="broker")]
+    for setting in ("broker_write_url", "broker_transport"):
+        if app.conf.get(setting):
+            steps.append(f"Remove {describe_setting(app, setting)}.")
+    steps += _remove_variables("CELERY_BROKER_URL", "CELERY_BROKER_WRITE_URL")
+    return " ".join(steps)
+
+
+def for_result_backend(app: Any) -> str:
+    """Return the steps that give an app a result backend that works."""
+    steps = [
+        _how_to_set(app, "result_backend", 'the URL of your Redis or "django-db"', argument="backend"),
+        *_remove_variables("CELERY_RESULT_BACKEND"),
+        "Don't derive it from the broker's URL.",
+        'For "django-db", install django-celery-results, add "django_celery_results" to INSTALLED_APPS, and '
+        "run manage.py migrate.",
+    ]
+    return " ".join(steps)
+
+
+def describe_setting(app: Any, setting: str) -> str:
+    """Return a setting's name in the app's configuration, and Celery's own name if that differs."""
+    name = _name_in_configuration(app, setting)
+    return f"the setting {name}" if name == setting else f"the setting {name} ({setting} in app.conf)"
+
+
+def _how_to_set(app: Any, setting: str, value: str, *, argument: str) -> str:
+    if not _configuration(app):
+        return (
+            f"Your app doesn't read Django's settings, so set {argument}= of Celery() to {value}. "
+            f"Remove any {setting} that your code puts into app.conf."
+        )
+    place = "Django's settings" if _reads_django_settings(app) else "your Celery configuration module"
+    return (
+        f"In {place}, set {_name_in_configuration(app, setting)} to {value}. "
+        f"Remove any {argument}= of Celery(), and any {setting} that your code puts into app.conf."
+    )
+
+
+def _remove_variables(*names: str) -> list[str]:
+    return [f"Remove {name} from the environment." for name in names if os.environ.get(name)]
+
+
+def _name_in_configuration(app: Any, setting: str) -> str:
+    if app.namespace:
+        name = f"{app.namespace.rstrip('_')}_{setting}"
+        return name.upper() if app.namespace.isupper() else name.lower()
+    has_old_names = any(key.startswith(("BROKER_", "CELERY")) for key in _configuration(app))
+    return _OLD_NAMES[setting] if has_old_names or _reads_django_settings(app) else setting
+
+
+def _configuration(app: Any) -> list[str]:
+    """Return the names in what ``config_from_object()`` or the like has loaded."""
+    loaded = app.loader.conf
+    return [] if loaded is None else list(loaded)
+
+
+def _reads_django_settings(app: Any) -> bool:
+    return "INSTALLED_APPS" in _configuration(app)
