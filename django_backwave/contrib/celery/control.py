@@ -14,14 +14,14 @@ from celery import states
 from celery.utils.functional import maybe_list
 from celery.worker.control import registered
 from django.db import DatabaseError, InterfaceError, connections
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 
 from django_backwave import shards
 from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
-from django_backwave.contrib.celery import project
+from django_backwave.contrib.celery import project, silent_workers
 from django_backwave.contrib.celery import revoke as revoking
 from django_backwave.contrib.celery.messages import Message, tag_of
 from django_backwave.core import celery
@@ -106,9 +106,18 @@ def purge(queue: str) -> int:
 
 def _purge(queue: str) -> int:
     will_write(jobs_database())
-    waiting = list(_jobs().filter(queue=queue, state__in=PENDING).values_list("pk", flat=True))
+    jobs = _jobs().filter(queue=queue, state__in=PENDING)
+    is_delayed = Q(due_at__gt=clock.statement(jobs_database()))
+    waiting = dict(jobs.annotate(is_delayed=is_delayed).values_list("pk", "is_delayed"))
     for ids in batched(waiting, BATCH):
         revoking.revoke(ids, actor="celery purge", using=jobs_database())
+    if delayed := sum(waiting.values()):
+        logger.warning(
+            "action=delayed_tasks_purged queue=%s count=%s: the purge has also cancelled delayed tasks and "
+            "retries, which the queue's length doesn't count. To get them back, requeue them in the admin",
+            queue,
+            delayed,
+        )
     return len(waiting)
 
 
@@ -138,6 +147,7 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
         seen |= ids
+    silent_workers.store_revoked(seen, using=jobs_database())
     # A task that has replaced itself with a chain has passed its id to the last step, which has no job yet.
     passed_on = (states.RETRY, states.IGNORED)
     reached = {tag for tag, output in jobs.values_list("tags__value", "output") if output not in passed_on}

@@ -19,7 +19,7 @@ from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.ids import made_at
 from django_backwave.base.instants import to_utc
-from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason
+from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason, with_pending_cancel
 from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT, SOON
@@ -338,7 +338,8 @@ class _Inquiry:
 
     def _lapsed(self) -> Iterator[Reason]:
         wording = "lease-lapsed" if self._workers else "lease-lapsed/alone"
-        yield reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
+        said = reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
+        yield self._with_pending_cancel(said)
         yield from self._locked()  # the sweep skips a locked row
 
     def _leased(self) -> Iterator[Reason]:
@@ -346,12 +347,15 @@ class _Inquiry:
         # An unroutable job is claimed again before each hand-back.
         if said.code in ("claimed", "runner-starting"):
             yield from self._handed_back()
-        yield said
+        yield self._with_pending_cancel(said) if said.code == "worker-silent" else said
         if (self._since(self.job.started_at) or 0.0) > (
             most := conf.threshold("max_running", self.job.queue)
         ):
             hung = verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
             yield from (each for _, each in hung if each.values["seconds"] > most)
+
+    def _with_pending_cancel(self, said: Reason) -> Reason:
+        return said if self.job.cancel_requested_at is None else with_pending_cancel(said)
 
     def _running(self) -> Reason:
         job = self.job

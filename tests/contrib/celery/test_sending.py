@@ -25,6 +25,7 @@ from django_backwave.monitoring.why import celery_jobs
 from django_backwave.store import celery, enqueue, keep
 from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.testing import run_jobs
 from tests.store.cursors import execute, traced
 
 pytestmark = [
@@ -331,6 +332,21 @@ def test_the_length_of_a_queue_and_a_purge(tasks):
         assert (listed["headers"]["id"], json.loads(b64decode(listed["body"]))[0]) == (sent[0].id, [1, 2])
     assert tasks.app.control.purge() == 2
     assert [each.state for each in sent] == ["REVOKED", "REVOKED"]
+
+
+def test_a_purge_warns_of_the_delayed_tasks_that_it_cancels(tasks, caplog):
+    tasks.add.delay(1, 2)
+    assert (tasks.app.control.purge(), caplog.messages) == (1, [])
+    tasks.flaky.delay(1, countdown=600)
+    run_jobs(raise_errors=False)
+    tasks.add.apply_async((1, 2), countdown=600)
+    tasks.add.delay(1, 2)
+    caplog.clear()
+
+    assert tasks.app.control.purge() == 3
+
+    [warning] = caplog.messages
+    assert warning.startswith("action=delayed_tasks_purged queue=celery count=2: ")
 
 
 @pytest.mark.parametrize(("prefix", "length"), [("", 36), ("…", 8), ("", 8)])

@@ -1,0 +1,78 @@
+"""Reports a cancelled task as REVOKED when the worker that should stop it has gone silent.
+
+Only the result changes. The worker may be frozen and not dead, so the job keeps its lease, its key and its
+place under limits. When the job ends, ``ends.py`` sends ``task_revoked`` and tells the chord, once.
+"""
+
+from collections.abc import Collection
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from celery import states
+from celery.exceptions import TaskRevokedError
+from django.db.models import Expression, QuerySet
+
+from django_backwave import shards
+from django_backwave.client import discovery
+from django_backwave.contrib.celery import ends, private, project
+from django_backwave.contrib.celery.messages import Message
+from django_backwave.core.work import AttemptKey
+from django_backwave.logs import get_logger
+from django_backwave.models import Job
+from django_backwave.store import celery as store
+from django_backwave.store.database import clock
+from django_backwave.store.reads.monitor import SILENCE
+from django_backwave.worker.add_on import AddOn, Swept
+from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.runtime import Runtime
+
+logger = get_logger("celery")
+
+
+def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
+    """Store REVOKED for those of these jobs that were asked to stop, and whose worker is silent."""
+    if jobs := list(_with_silent_worker(using).filter(pk__in=job_ids).readable()):
+        discovery.discover_if_possible()  # a task may have a result backend of its own
+    for job in jobs:
+        try:
+            with shards.in_database(shards.known(using)):
+                _store_result(Message.of_row(job).request())
+        except Exception:  # the end of the job's lease stores it again
+            logger.exception(ends.NOT_STORED, job.pk)
+
+
+def _with_silent_worker(using: str) -> Any:
+    return store.asked_to_stop_unheard(since=clock.after(clock.read(using), -SILENCE), using=using)
+
+
+def _store_result(request: Any) -> None:
+    backend = request.task.backend
+    # A worker may die after its task's result is stored, and before the job's outcome is.
+    if request.store_errors and project.state_of(backend, request.id) not in states.READY_STATES:
+        # Not mark_as_revoked(), which would count the task in its chord a second time.
+        error = TaskRevokedError("revoked")
+        backend.store_result(request.id, error, states.REVOKED, request=private.context_of(request))
+
+
+def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:
+    return [store.asked_to_stop(using=using)]
+
+
+class SilentWorkerSweep(AddOn):
+    """Covers a revoke that came before the dead worker counted as silent, and a cancel in the admin."""
+
+    def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
+        super().__init__(runtime, attempts)
+        self.sweeps_for = _find_cancel_requests
+        self._reported: set[AttemptKey] = set()
+
+    def sweep(self) -> Swept:
+        """Leave the results to the reporter's thread, so that a slow result backend delays no claim."""
+        using = self.runtime.using
+        found = {AttemptKey(*row) for row in _with_silent_worker(using).values_list("pk", "attempt")}
+        if job_ids := [key.job_id for key in found - self._reported]:
+            report = partial(store_revoked, job_ids, using=using)
+            self.runtime.reporter.put(lambda signaller: signaller.call(report))
+        self._reported = found
+        return Swept()
