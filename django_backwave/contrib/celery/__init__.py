@@ -6,6 +6,7 @@
 - Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``starts.py``, and calls
   Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``ends.py`` stores an end from outside.
 - ``soft_limit.py`` interrupts a task, ``other_brokers.py`` warns, and ``private.py`` has Celery's internals.
+- ``silent_workers.py`` reports a dead worker's revoked tasks, and ``printing.py`` serves ``--logfile``.
 - ``self_test.py`` tries those at a worker's start. ``reprs.py`` tells the admin which arguments to hide.
 - ``control.py`` and ``revoke.py`` answer ``app.control``. Importing this package makes ``backwave://`` known.
 """

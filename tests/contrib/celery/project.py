@@ -398,6 +398,14 @@ def _ended(pid, **_):
     print(f"process_shutdown {pid}", file=sys.stderr)  # noqa: T201
 
 
+@app.task(name="prints")
+def prints():
+    print("100% printed")  # noqa: T201
+    sys.stderr.writelines(["complained\n"])
+    sys.stdout.buffer.write(b"as bytes\n")
+    subprocess.run(["echo", "by a subprocess"], stdout=sys.stdout, check=True)
+
+
 @app.task(name="logs")
 def logs():
     get_task_logger(__name__).info("quiet words")

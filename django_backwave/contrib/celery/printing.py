@@ -1,0 +1,74 @@
+"""Copies what a worker's processes print into the file of ``--logfile``, where Celery has it too.
+
+Celery replaces ``sys.stdout`` by an object without ``buffer`` and ``fileno()``, and logs to every handler.
+Here the streams keep working, and only log files get the copy: a console would show each line twice.
+"""
+
+import io
+import logging
+import os
+import sys
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, TextIO
+
+#: Celery's logger for what is printed.
+REDIRECTED = "celery.redirected"
+
+
+class _Thread(threading.local):
+    is_copying = False  # a handler that fails prints its error, which must not be copied in turn
+
+
+_thread = _Thread()
+
+
+class _CopyingStream:
+    """Behaves as the stream that it wraps, and also logs the text."""
+
+    def __init__(self, stream: TextIO, level: int) -> None:
+        self._stream, self._level = stream, level
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> int:
+        written = self._stream.write(text)
+        if text.strip() and not _thread.is_copying:
+            _thread.is_copying = True
+            try:
+                self._log(text.rstrip("\n"))
+            finally:
+                _thread.is_copying = False
+        return written
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.write(line)
+
+    def _log(self, text: str) -> None:
+        logger = logging.getLogger(REDIRECTED)
+        if not logger.isEnabledFor(self._level):
+            return
+        record = logger.makeRecord(logger.name, self._level, "", 0, text, (), None)
+        # Looked up each time, because with %I in the name each runner opens a file of its own.
+        for handler in logging.root.handlers:
+            if self._is_other_file(handler) and self._level >= handler.level:
+                handler.handle(record)
+
+    def _is_other_file(self, handler: logging.Handler) -> bool:
+        if not isinstance(handler, logging.FileHandler):
+            return False
+        with suppress(OSError):  # the file may just have been rotated
+            return not os.path.samestat(os.stat(handler.baseFilename), os.fstat(self._stream.fileno()))
+        return True
+
+
+def copy_to_log_files(level: int) -> None:
+    """Wrap ``sys.stdout`` and ``sys.stderr``. ``level`` is that of the records."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # log_to_console() won't recognize the wrapper
+        sys.stdout = _CopyingStream(sys.stdout, level)
+    if isinstance(sys.stderr, io.TextIOWrapper):
+        sys.stderr = _CopyingStream(sys.stderr, level)
