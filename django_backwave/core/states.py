@@ -53,6 +53,14 @@ MOVES: dict[JobState, frozenset[JobState]] = {
 }
 
 
+class ReadyPhase(StrEnum):
+    """What a READY job waits for. It is never stored, because it changes as time passes."""
+
+    DUE = "due"
+    RETRYING = "retrying"
+    SCHEDULED = "scheduled"
+
+
 class AttemptOutcome(StrEnum):
     """How an attempt ended, as its row in the history says."""
 

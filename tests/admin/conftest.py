@@ -96,7 +96,8 @@ KINDS = ("ready", "running", "running again", "succeeded", "dead", "unroutable")
 
 def uncapped_counts(statements) -> list[str]:
     """Return the statements that count rows, except for the capped counts of the states."""
-    return [sql for sql in statements if "COUNT(" in sql and not sql.endswith("LIMIT 1001) subquery")]
+    capped = r"LIMIT 1001\) subquery$|LIMIT \d{4}\) examined GROUP BY phase"
+    return [sql for sql in statements if sql.count("COUNT(") > len(re.findall(capped, sql))]
 
 
 def but_for_retries(sql: str) -> str:

@@ -107,7 +107,7 @@ def test_the_list_says_which_generation_a_job_is(superuser):
 
     text = listed(superuser)[0].content.decode()
 
-    assert re.findall(r'<span class="bw-below">generation (\d+)</span>', text) == ["2", "1"]
+    assert re.findall(r'<span class="bw-below">generation (\d+)</span>', text) == ["2"]
 
 
 @pytest.mark.parametrize("key", [MARKUP, "k" * 255, "'; DROP TABLE x; --", "%", "_", "ключ 🔑", "\\", "a\nb"])
@@ -175,7 +175,7 @@ def test_the_page_shows_the_generations_of_its_key(superuser):
     facts = {str(label): str(value) for label, value in key.facts}
     assert facts["Generation"] == "1"
     assert url("job", "change", second.pk) in facts["Leads to"]
-    assert "ready" in facts["Leads to"]
+    assert ">due<" in facts["Leads to"]
     assert facts["Remembered"] == "forever"
     assert "Last used" in facts
     assert f"{url('job', 'changelist')}?queue=default&amp;key=receipt%3A7" in facts["Key"]

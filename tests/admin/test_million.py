@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import timedelta
 from html import unescape
 
 import pytest
 from django.db import connection
+from django.db.models import F
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
@@ -80,6 +82,9 @@ LISTS = {
     "ready": "?state=ready",
     "ready of a queue": "?state=ready&queue=queue-3",
     "ready of a name": "?state=ready&name=job_7",
+    "tab of due ones": "?state=due",
+    "tab of retrying ones": "?state=retrying",
+    "tab of scheduled ones": "?state=scheduled",
     "running": "?state=running",
     "running of a queue": "?state=running&queue=queue-1",
     "succeeded": "?state=succeeded",
@@ -170,10 +175,26 @@ class TestMillion:
         record_property("looked at", looked_at)
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
         assert_bounded(sent, looked_at, MOST_SEARCH if query == LISTS["nothing"] else MOST_WORK)
-        tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
-        assert len(sent) - tracks <= 35  # none for each row
-        if "rare" not in query and not re.search("waiting|limited|=after|quarantined|q=0190", query):
+        tracks = (
+            2 * 21
+            if connection.vendor == "sqlite" and re.search("ready|state=(due|retrying|scheduled)", query)
+            else 0
+        )
+        reads = [sql for sql, _params in sent if not re.search("SAVEPOINT|SET LOCAL", sql)]
+        assert len(reads) - tracks <= 35  # none for each row
+        if "rare" not in query and not re.search(
+            "waiting|limited|=after|quarantined|retrying|scheduled|q=0190", query
+        ):
             assert response.context["cl"].result_list
+
+    @pytest.mark.parametrize("state", ["retrying", "scheduled"])
+    def test_a_tab_when_all_ready_jobs_are_due_later(self, superuser, state):
+        Job.objects.filter(state=JobState.READY).update(due_at=F("due_at") + timedelta(days=36_500))
+
+        response, sent, looked_at = opened(superuser, address(f"?state={state}"))
+
+        assert_bounded(sent, looked_at)
+        assert "<strong>1,000+</strong> scheduled" in response.text
 
     def test_pages_follow_each_other_at_depth(self, superuser):
         """Ten pages on from the middle, each beginning where the one before ended."""

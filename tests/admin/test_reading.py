@@ -69,13 +69,13 @@ def test_a_traceback_keeps_the_projects_frames_and_is_never_left_without_any():
 
 
 def test_ready_jobs_say_what_they_wait_for_and_can_be_run_now(superuser):
-    words = {"retry": "awaiting retry", "snooze": "snoozed", "sleep": "sleeping", "event": "awaiting event"}
+    words = {"retry": "retrying", "snooze": "snoozed", "sleep": "sleeping", "event": "awaiting event"}
     results = {how: waits.enqueue(how) for how in words}
     run_jobs(raise_errors=False)
     Job.objects.update(due_at=timezone.now() + timedelta(hours=1))
     due = waits.enqueue("due")
     rows = superuser.get(url("job", "changelist")).text.split("<tr>")
-    for how, word in (words | {"due": "ready"}).items():
+    for how, word in (words | {"due": "due"}).items():
         [row] = [each for each in rows if f"&quot;{how}&quot;" in each]
         assert re.findall('"bw-badge.*?>(.*?)<', row) == [word]
     child = import_prices.using(after=due).enqueue("")

@@ -136,7 +136,8 @@ def test_counts_are_capped(viewer, monkeypatch):
     monkeypatch.setattr(reads, "MOST_COUNTED", 2)
     one(), one(), one(), dead(), dead()
 
-    assert "0 waiting 2+ ready 0 running 0 succeeded 0 cancelled 2 dead" in words(viewer.get(JOBS))
+    tabs = "0 waiting 2+ due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 2 dead"
+    assert tabs in words(viewer.get(JOBS))
 
 
 def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
@@ -144,12 +145,13 @@ def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
     limit_to(monkeypatch, queue="mine")
 
     text = words(superuser.get(JOBS))
-    assert "1 waiting 1 ready 0 running 0 succeeded 0 cancelled 0 dead" in text
+    assert "1 waiting 1 due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 0 dead" in text
     assert "after step" not in text
     hints = told(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
     assert [hint[:6] for hint in hints] == ["No rec", "No job"]
     monkeypatch.setattr(reads, "MOST_SEEN", 1)
-    assert re.search(r"1 waiting [01]\+ ready", words(superuser.get(JOBS)))
+    monkeypatch.setattr("django_backwave.monitoring.reads.listed.MOST_TRACKS", 1)
+    assert re.search(r"1 waiting [01]\+ due", words(superuser.get(JOBS)))
 
 
 # Filters.

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections import defaultdict
 from html.parser import HTMLParser
 
 import pytest
 from django.conf import settings
+from django.contrib import admin
 from django.test import override_settings
 
+from django_backwave.admin import JobAdmin
 from tests.admin.conftest import url
 from tests.factories import ready
 
@@ -108,3 +111,46 @@ def test_each_filter_keeps_the_others(superuser, templates):
     assert '<option value="ready" selected>' in page
     if templates:
         assert sent["theirs"] == [("state", "ready"), ("queue", "mail"), ("q", "")]
+
+
+@pytest.mark.parametrize("templates", [{}, {"change_list": JAZZMIN}], ids=["django", "jazzmin"])
+def test_the_filters_have_one_button_and_rare_ones_are_folded_unless_in_use(superuser, templates):
+    with themed(**templates):
+        page = superuser.get(url("job", "changelist") + "?until=2026-03-01").text
+
+    shown, folded = (re.findall('<label for="bw-filter-(.*?)"', part) for part in page.split("More filters"))
+    assert shown == ["state", "queue", "name", "error", "until"]
+    assert {"waits", "since"} <= set(folded)
+    assert page.count('<button type="submit" form="bw-filters"') == 1
+
+
+def test_a_list_with_only_rare_filters_folds_nothing(superuser):
+    page = superuser.get(url("lease", "changelist")).text
+
+    assert 'for="bw-filter-worker"' in page
+    assert "More filters" not in page
+
+
+def test_a_subclass_keeps_its_own_filter_beside_the_form(superuser, monkeypatch):
+    class Urgent(admin.SimpleListFilter):
+        title = parameter_name = "urgent"
+
+        def lookups(self, request, model_admin):
+            return [("yes", "Only urgent jobs")]
+
+        def queryset(self, request, queryset):
+            return queryset.filter(priority__gt=0) if self.value() else queryset
+
+    monkeypatch.setattr(JobAdmin, "list_filter", (Urgent, *JobAdmin.list_filter))
+    urgent, _ = ready(priority=5), ready()
+
+    response = superuser.get(url("job", "changelist"), {"urgent": "yes", "state": "due"})
+
+    assert list(response.context["cl"].result_list) == [urgent]
+    assert "Only urgent jobs" in response.text
+    assert ("urgent", "yes") in Forms(response.text).sent["bw-filters"]
+    assert response.text.count('<button type="submit" form="bw-filters"') == 1
+
+
+def test_the_search_box_has_a_label(superuser):
+    assert 'for="searchbar">Search jobs</label>' in superuser.get(url("job", "changelist")).text

@@ -67,13 +67,14 @@ def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop)
     run_again(browser)
 
     open_in_admin(browser, shop, "django_backwave/job/")
+    browser.one(".bw-more-filters summary").click()
     browser.one(".bw-typed input[name=key]").send_keys("receipt:<8> & Co")
     with browser.another_page():
         browser.script("document.querySelector('.bw-typed input[name=key]').form.requestSubmit()")
 
     assert len(browser.all("#result_list tbody tr")) == 2
     below = [each.text for each in browser.all(".field-short_id .bw-below")]
-    assert below == ["generation 2", "generation 1"]
+    assert below == ["generation 2"]
     browser.shoot("33-admin-jobs-of-a-key")
 
 

@@ -22,14 +22,17 @@ def finish(browser, shop, job):
 
 def test_several_filters_are_sent_together(browser, shop):
     open_in_admin(browser, shop, "django_backwave/job/")
-    for name, text in {"state": "ready", "queue": "mail", "name": "receipt"}.items():
+    assert not browser.one("[name=since]").is_displayed()
+    browser.one(".bw-more-filters summary").click()
+    for name, text in {"state": "ready", "queue": "mail", "name": "receipt", "since": "2026-03-01"}.items():
         browser.one(f".bw-typed [name={name}]").send_keys(text)
 
     with browser.another_page():
         browser.click(".bw-typed button")
 
     sent = parse_qs(urlsplit(browser.driver.current_url).query)
-    assert sent == {"state": ["ready"], "queue": ["mail"], "name": ["receipt"]}
+    assert sent == {"state": ["ready"], "queue": ["mail"], "name": ["receipt"], "since": ["2026-03-01"]}
+    assert browser.one("[type=search][name=since]").is_displayed()
 
 
 def test_the_lists_fit_beside_their_filters(browser, shop):

@@ -47,6 +47,8 @@ def visit(browser, shop, site):
 
 
 def tick_and_run(browser, action):
+    # Jazzmin scrolls smoothly, so the driver would click before the row is in the window.
+    browser.script("document.documentElement.style.scrollBehavior = 'auto'")
     browser.one("input.action-select").click()
     Select(browser.one("select[name=action]")).select_by_value(action)
     browser.wait(browser.one("button[name=index]").is_displayed, "the button that runs the action")
@@ -96,7 +98,9 @@ def test_fields_can_be_seen_and_filters_used(browser, visit, theme):
     assert contrast.faint_borders(browser, FIELDS) == []
 
     visit(JOBS)
-    browser.one(".filter-open-button" if theme == "unfold" else "[data-filter-title=error] summary").click()
+    assert "Search jobs" in browser.text(".bw-search-label")
+    if theme == "unfold":
+        browser.one(".filter-open-button").click()
     field = browser.one("input[type=search][name=error]")
     browser.wait(field.is_displayed, "the filter")
     with browser.another_page():

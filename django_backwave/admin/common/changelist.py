@@ -1,6 +1,7 @@
 """A changelist that pages by key."""
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -17,6 +18,7 @@ from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, trusting_first
+from django_backwave.monitoring.reads.jit import without_jit
 
 BEFORE, AFTER = "before", "after"
 
@@ -115,7 +117,8 @@ class KeysetChangeList(ChangeList):
             start, forward = None, True
 
         def read() -> Page:
-            page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
+            with without_jit(rows.db) if walk.rest else nullcontext():
+                page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
             require(all(map(is_sound, page.rows)))
             return page
 

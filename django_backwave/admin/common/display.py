@@ -19,10 +19,10 @@ from django_backwave.client.arguments.showing import call_text
 from django_backwave.client.arguments.tags import read_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
-from django_backwave.core.states import JobState
+from django_backwave.core.states import JobState, ReadyPhase
 from django_backwave.core.user_input import SHORT_ID, Name
 from django_backwave.models import Job
-from django_backwave.models.job import STATE_LABELS
+from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads.figures import TIME_LIMIT, Figures
 
 # Tones are classes of the style sheet; the words say the same without any colour.
@@ -35,6 +35,7 @@ _TONES = {
     JobState.DEAD_LETTERED: "bad",
     JobState.QUARANTINED: "warn",
 }
+_PHASE_TONES = {ReadyPhase.DUE: "info", ReadyPhase.RETRYING: "warn", ReadyPhase.SCHEDULED: "quiet"}
 
 
 def badge(text: Any, tone: str) -> SafeString:
@@ -47,8 +48,13 @@ def state_of(job: Job) -> JobState | None:
     return JobState(job.state) if job.state in STATE_LABELS else None
 
 
-def state_badge(job: Job, *, bar: bool = False) -> SafeString:
-    """Return a job's state, that it was asked to stop where it was, and with ``bar`` how far it has come."""
+def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False) -> SafeString:
+    """Return a job's state, or its ``phase`` if it is ready.
+
+    A running job also shows whether it was asked to stop, and with ``bar`` how far it has come.
+    """
+    if phase is not None:
+        return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
     known = state_of(job)
     if known is None:
         return badge(_("unknown state %(number)s") % {"number": job.state}, "bad")
@@ -196,6 +202,15 @@ def failures(job: Job) -> str:
     if job.schema == celery.SCHEMA:
         return str(job.failures)
     return _("%(failures)d of %(most)d") % {"failures": job.failures, "most": job.max_attempts}
+
+
+def failed_count(job: Job) -> str:
+    """Return a job's failures for a list, such as "2/10 failed"; empty if it has none."""
+    if not job.failures:
+        return ""
+    # A Celery task's max_retries decides, which the row doesn't have.
+    text = _("%(failures)d failed") if job.schema == celery.SCHEMA else _("%(failures)d/%(most)d failed")
+    return text % {"failures": job.failures, "most": job.max_attempts}
 
 
 def backoff(job: Job) -> str:

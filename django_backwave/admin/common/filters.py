@@ -19,15 +19,17 @@ from django_backwave.conf import jobs_database
 from django_backwave.core import bridge
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.latches import Side
-from django_backwave.core.states import JobState
+from django_backwave.core.states import JobState, ReadyPhase
 from django_backwave.core.user_input import cleaned, ids_in, read_name
 from django_backwave.models import Key, Latch, Tag
-from django_backwave.models.job import STATE_LABELS
+from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
+from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display, features, hints
     from django_backwave.client import discovery, notes, payload, registry
     from django_backwave.monitoring.reads import latches as latch_reads
+    from django_backwave.monitoring.reads import phases
     from django_backwave.operations import names as name_reads
     from django_backwave.store import tags as tag_store
     from django_backwave.store.reads import failures as failure_reads
@@ -44,6 +46,7 @@ else:
     name_reads = later("operations.names")
     notes = later("client.notes")
     payload = later("client.payload")
+    phases = later("monitoring.reads.phases")
     registry = later("client.registry")
     relatives = later("store.reads.relatives")
     tag_store = later("store.tags")
@@ -60,7 +63,17 @@ MOST_TAGGED = 1_000
 #: How many jobs with one key are listed, at most.
 MOST_KEYED = 1_000
 
-STATES = {state.label: state for state in JobState}
+PHASES = {phase.value: phase for phase in ReadyPhase}
+
+#: Each value of the parameter ``state``, with the stored state of its jobs.
+STATES = {state.label: state for state in JobState} | dict.fromkeys(PHASES, JobState.READY)
+
+
+def _state_options() -> Iterator[tuple[str, Any]]:
+    for state, label in STATE_LABELS.items():
+        yield state.label, label
+        if state is JobState.READY:
+            yield from ((phase.value, phase_label) for phase, phase_label in PHASE_LABELS.items())
 
 
 class TypedFilter(admin.SimpleListFilter):
@@ -70,6 +83,7 @@ class TypedFilter(admin.SimpleListFilter):
     lookup = "exact"
     longest = NAME_LENGTH
     feature: type[Model] | None = None  # the filter is left out while this table has no rows
+    is_common = False  # the other filters are folded away under "More filters" unless they are in use
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return one entry, so that Django shows the filter at all."""
@@ -119,8 +133,22 @@ class TypedFilter(admin.SimpleListFilter):
         return display.unknown(name) if name.nearest else ""
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
-        """Yield what the template needs: the value and suggestions."""
-        yield {
+        """Yield all fields of the form if this is its first filter, and otherwise nothing.
+
+        Every theme renders the filters one by one, and not every theme has a block around them to override.
+        """
+        filters = [spec for spec in changelist.filter_specs if isinstance(spec, TypedFilter)]
+        if self is filters[0]:
+            common = [spec for spec in filters if spec.is_common or spec.value()] or filters
+            yield {
+                "shown": [spec.field(changelist) for spec in common],
+                "folded": [spec.field(changelist) for spec in filters if spec not in common],
+            }
+
+    def field(self, changelist: ChangeList) -> dict[str, Any]:
+        """Return what the template needs for this filter's field: the value and suggestions."""
+        return {
+            "spec": self,
             "name": self.parameter_name,
             "value": self.value() or "",
             "suggestions": sorted(self.known)[:MOST_SUGGESTIONS],
@@ -139,11 +167,12 @@ class TypedFilter(admin.SimpleListFilter):
 
 
 class StateFilter(TypedFilter):
-    """Jobs of one state."""
+    """Jobs of one state, or ready jobs of one phase."""
 
     title = _("state")
     parameter_name = "state"
-    options = [(label, STATE_LABELS[state]) for label, state in STATES.items()]
+    is_common = True
+    options = list(_state_options())
 
     def clean(self, typed: str) -> str:
         """Also take a state as code and ``backwave_status`` spell it."""
@@ -156,7 +185,11 @@ class StateFilter(TypedFilter):
 
     def condition(self, value: str) -> Q:
         """Keep the jobs of that state."""
-        return Q(state=STATES[value].value)
+        in_state = Q(state=STATES[value].value)
+        if phase := PHASES.get(value):
+            now = clock.read(jobs_database())
+            return in_state & phases.due_condition(phase, now) & phases.retry_condition(phase)
+        return in_state
 
 
 class ErrorFilter(TypedFilter):
@@ -164,6 +197,7 @@ class ErrorFilter(TypedFilter):
 
     title = _("error")
     parameter_name = "error"
+    is_common = True
 
     def broken_rule(self, value: str) -> str:
         """Refuse anything but a class name: an error's message may be secret."""
@@ -187,6 +221,7 @@ class QueueFilter(TypedFilter):
 
     title = _("queue")
     parameter_name = "queue"
+    is_common = True
 
     @cached_property
     def known(self) -> Collection[str]:
@@ -207,6 +242,7 @@ class NameFilter(TypedFilter):
 
     title = _("name")
     parameter_name = "name"
+    is_common = True
     lookup = "contains"
 
     @cached_property

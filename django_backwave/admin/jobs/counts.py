@@ -1,14 +1,17 @@
 """The number of jobs in each state, above the list."""
 
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
 from django_backwave.conf import jobs_database
+from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.models.job import STATE_LABELS
-from django_backwave.monitoring.reads import listed
+from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
+from django_backwave.monitoring.reads import listed, phases
+from django_backwave.store.reads.queues import Number
 
 
 class StateCount(NamedTuple):
@@ -25,10 +28,17 @@ def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None) -> list[St
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
         StateCount(
-            label=str(label),
-            number=str(listed.count(state, limited_to, using=jobs_database())),
-            url=f"?state={state.label}",
-            is_shown=chosen == {"state": state.label},
+            label=str(label), number=str(number), url=f"?state={value}", is_shown=chosen == {"state": value}
         )
-        for state, label in STATE_LABELS.items()
+        for value, label, number in _count_tabs(limited_to, using=jobs_database())
     ]
+
+
+def _count_tabs(limited_to: QuerySet[Job] | None, *, using: str) -> Iterator[tuple[str, Any, Number]]:
+    """Yield each tab's value of ``state``, its label and its count. Ready jobs have a tab per phase."""
+    for state, label in STATE_LABELS.items():
+        if state is JobState.READY:
+            for phase, number in phases.count_phases(limited_to, using=using).items():
+                yield phase.value, PHASE_LABELS[phase], number
+        else:
+            yield state.label, label, listed.count(state, limited_to, using=using)

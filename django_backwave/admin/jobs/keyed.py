@@ -16,8 +16,9 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import address, linked
 from django_backwave.admin.jobs.page import Facts
 from django_backwave.base.durations import NOTHING, seconds_between
-from django_backwave.core.states import TERMINAL
+from django_backwave.core.states import TERMINAL, ReadyPhase
 from django_backwave.models import Job, Key
+from django_backwave.monitoring.reads.phases import phases_of
 from django_backwave.store.reads import generations
 
 #: How many generations a page lists, the newest of them.
@@ -54,19 +55,20 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
     row = generations.row(job.queue, job.key, using=using)
     there = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
     unfinished = generations.unfinished(job.queue, job.key, using=using)
+    phases = phases_of([*there, unfinished] if unfinished else there, using=using, now=now)
     newer = row.job_id if row and row.job_id != job.pk else None
     every = list_address(job.queue, job.key, site)
     facts: Facts = [
         (_("Key"), linked(every, format_html("<code>{}</code>", job.key))),
         (_("Generation"), job.generation),
-        (_("Leads to"), _leads_to(job, row, unfinished, there, site)),
+        (_("Leads to"), _leads_to(job, row, unfinished, there, phases, site)),
         (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
     ]
     if row is not None:
         facts.append((_("Last used"), display.instant_and_relative(row.used_at, now)))
     return KeyPart(
         facts=facts,
-        rows=[_row(each, job, now, site) for each in there[:MOST]],
+        rows=[_row(each, phases.get(each.pk), job, now, site) for each in there[:MOST]],
         all_url=every if len(there) > MOST else "",
         busy=_busy(job, unfinished),
         has_newer=newer is not None,
@@ -75,14 +77,21 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
     )
 
 
-def _leads_to(job: Job, row: Key | None, unfinished: Job | None, there: Sequence[Job], site: str) -> Any:
+def _leads_to(
+    job: Job,
+    row: Key | None,
+    unfinished: Job | None,
+    there: Sequence[Job],
+    phases: dict[UUID, ReadyPhase],
+    site: str,
+) -> Any:
     """Return what an enqueue meets: the newest unfinished generation, or else the newest."""
     if unfinished is None and row is not None and row.job_id not in {each.pk for each in there}:
         return pruned(row)
     current = unfinished or next(iter(there), None)
     if current is None or current.pk == job.pk:
         return _("this job")
-    return format_html("{} {}", _linked(current, site), display.state_badge(current))
+    return format_html("{} {}", _linked(current, site), display.state_badge(current, phases.get(current.pk)))
 
 
 def pruned(key: Key) -> SafeString:
@@ -112,13 +121,13 @@ def _busy(job: Job, unfinished: Job | None) -> str:
     return text % {"number": unfinished.generation}
 
 
-def _row(each: Job, job: Job, now: datetime, site: str) -> Row:
+def _row(each: Job, phase: ReadyPhase | None, job: Job, now: datetime, site: str) -> Row:
     here = each.pk == job.pk
     return Row(
         here=here,
         cells=(
             each.generation if here else _linked(each, site),
-            display.state_badge(each),
+            display.state_badge(each, phase),
             display.when(each.enqueued_at, now),
             NOTHING if each.finished_at is None else display.when(each.finished_at, now),
             each.start_number,

@@ -54,7 +54,6 @@ from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
-from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.operate import matching as store
 
 #: The most slices that one request changes, and the most windows that it searches.
@@ -275,7 +274,7 @@ def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _
 def _in_words(name: str, value: str) -> Any:
     match name:
         case "state":
-            return STATE_LABELS[STATES[value]]
+            return dict(StateFilter.options)[value]
         case "waits":
             return WAITS[value]
         case "lane" if "/" not in value:

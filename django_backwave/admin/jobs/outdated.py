@@ -23,6 +23,7 @@ from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import TERMINAL
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.phases import phases_of
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.operate import outdated
 from django_backwave.store.operate.matching import REQUEUEABLES
@@ -57,9 +58,11 @@ def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID
     jobs = list(shown.order_by("-pk"))
     details = model_admin.details(request, jobs)
     newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
+    newer_jobs = generations.states_of(newer_ids, using=using)
+    phases = phases_of(newer_jobs.values(), using=using)
     newer = {
-        pk: format_html("{} {}", job_link(pk, site), display.state_badge(job))
-        for pk, job in generations.states_of(newer_ids, using=using).items()
+        pk: format_html("{} {}", job_link(pk, site), display.state_badge(job, phases.get(pk)))
+        for pk, job in newer_jobs.items()
     }
     title = ngettext(
         "%(count)s job is older than its key's newest job",

@@ -28,6 +28,7 @@ from django_backwave.core.states import (
 )
 from django_backwave.models import Job, Worker
 from django_backwave.models.action import Action
+from django_backwave.monitoring.reads.phases import phases_of
 from django_backwave.monitoring.reads.why import explain
 from django_backwave.reasons import Reason
 from django_backwave.store.reads import monitor
@@ -74,8 +75,9 @@ def job_page(
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
     tried = attempts.of(job, now=now, secrets=secrets, using=using)
+    phase = phases_of([job], using=using, now=now).get(job.pk)
     return JobPage(
-        state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job),
+        state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job, phase),
         reasons=reasons,
         may_run_now=may["operate"] and state in PENDING and (waits_for_jobs or job.due_at > now),
         may_requeue_parent=may["requeue"],

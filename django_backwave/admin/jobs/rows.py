@@ -16,7 +16,6 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import address, linked
-from django_backwave.base.instants import to_utc
 from django_backwave.client import discovery
 from django_backwave.client.arguments.showing import value_text
 from django_backwave.client.arguments.tags import TYPED, read_call
@@ -24,7 +23,6 @@ from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import (
     CANCELLED,
-    FAILURES,
     GIVEN_UP,
     PENDING,
     READY,
@@ -32,13 +30,14 @@ from django_backwave.core.states import (
     WAITING,
     AttemptOutcome,
     JobState,
+    ReadyPhase,
 )
 from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads import discarded, excerpts, latches
-from django_backwave.store.database import clock
+from django_backwave.monitoring.reads.phases import phases_of
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.reads.failures import last_errors, last_outcomes
 
@@ -55,7 +54,8 @@ class Details:
     message: str
     waits_for: list[Any]
     is_discarded: bool
-    pause: str  # what a ready job shows instead, while it waits for its next attempt
+    phase: ReadyPhase | None
+    pause: str  # what a scheduled job shows instead, if its handler has asked to wait
 
 
 def details(
@@ -63,7 +63,6 @@ def details(
 ) -> dict[UUID, Details]:
     """Return the details of jobs. ``may_read`` a job's secrets; only ``visible`` parents are named."""
     using = visible.db
-    now = clock.read(using)
     closed = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
     failed = [
         job
@@ -79,7 +78,8 @@ def details(
     paused = pauses(names_of=discovery.names_of, using=using) if may_wait else None
     begun = [job for job in jobs if job.state == READY and job.attempt]
     in_steps = steps.waits([job.pk for job in begun], using=using)
-    ends = last_outcomes([job for job in begun if to_utc(job.due_at) > now], using=using)
+    phases = phases_of(jobs, using=using)
+    ends = last_outcomes([job for job in begun if phases.get(job.pk) is ReadyPhase.SCHEDULED], using=using)
     return {
         job.pk: Details(
             arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
@@ -91,6 +91,7 @@ def details(
                 *_paused(job, paused),
             ],
             is_discarded=job.pk in closed,
+            phase=phases.get(job.pk),
             pause=_pause(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
         )
         for job in jobs
@@ -98,12 +99,10 @@ def details(
 
 
 def id_cell(job: Job) -> SafeString:
-    """Return the id's end, with the job's failures below; or else its generation, if it has a key."""
-    below = "" if job.generation is None else _("generation %(number)s") % {"number": job.generation}
-    if job.failures:
-        # A Celery task's max_retries decides, which the row doesn't have.
-        text = _("%(failures)d failed") if job.schema == celery.SCHEMA else _("%(failures)d/%(most)d failed")
-        below = text % {"failures": job.failures, "most": job.max_attempts}
+    """Return the id's end, with the job's failures below; or else its generation, from the second on."""
+    below = display.failed_count(job)
+    if not below and job.generation not in (None, 1):
+        below = _("generation %(number)s") % {"number": job.generation}
     return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
 
 
@@ -118,9 +117,9 @@ def name_cell(job: Job, its: Details) -> SafeString:
 def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
     """Return the job's state, with what it waits for and its last error below."""
     if its.is_discarded or its.pause:
-        state = display.badge(its.pause or _("discarded"), "info" if its.pause else "quiet")
+        state = display.badge(its.pause or _("discarded"), "quiet")
     else:
-        state = display.state_badge(job, bar=True)
+        state = display.state_badge(job, its.phase, bar=True)
     message = its.message and format_html(': <span class="bw-said" dir="auto">{}</span>', its.message)
     error = format_html("{}{}", linked(error_url, its.error), message) if its.error else its.message
     below = _cut_to_fit([*its.waits_for, error], "bw-below bw-detail")
@@ -171,9 +170,7 @@ def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[Saf
 def _pause(outcome: str, wait: steps.Wait | None) -> str:
     if wait is not None:
         return _("sleeping") if wait.kind == Kind.SLEEP else _("awaiting event")
-    if outcome == AttemptOutcome.SNOOZED:
-        return _("snoozed")
-    return _("awaiting retry") if outcome in FAILURES else ""
+    return _("snoozed") if outcome == AttemptOutcome.SNOOZED else ""
 
 
 def _in_step(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:

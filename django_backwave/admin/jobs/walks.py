@@ -6,6 +6,7 @@ from dataclasses import replace
 from django.db.models import Q
 
 from django_backwave.admin.common.filters import (
+    PHASES,
     STATES,
     ChildFilter,
     ParentFilter,
@@ -20,14 +21,13 @@ from django_backwave.admin.jobs.times import SinceFilter, UntilFilter
 from django_backwave.admin.jobs.waits import waiting_for
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import JobState
-from django_backwave.monitoring.reads import listed
+from django_backwave.monitoring.reads import listed, phases
+from django_backwave.monitoring.reads.listed import MOST_TRACKS
+from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.failures import failed_with
 
 type Values = Mapping[str, str | None]
-
-#: More pairs of queue and priority than this are not merged into one list of ready jobs.
-MOST_TRACKS = 60
 
 #: Up to this many waiting jobs are found by their own index, which has them in no order that a list can use.
 MOST_WAITING = 1_000
@@ -56,6 +56,7 @@ def of_jobs(values: Values) -> Walk:
     queue = Q(queue=values["queue"]) if values.get("queue") else Q()
     lane = listed.of_lane(values["lane"] or "") if values.get("lane") else Q()
     kind = waiting_for(waits) if waits else Q() if state is None else Q(state=state.value)
+    kind &= _due_in_phase(values)
     everything = kind & queue & lane & searched & _times(values)
     if few := _few(values):
         return Walk(tracks=(few & everything,))
@@ -81,7 +82,15 @@ def _searched(values: Values) -> Q:
     name, job, error = (values.get(each) for each in ("name", "job", "error"))
     found = name_contains(name) if name else Q()
     found &= named(job) if job else Q()
+    if phase := PHASES.get(values.get("state") or ""):
+        found &= phases.retry_condition(phase)
     return found & failed_with(error) if error else found
+
+
+def _due_in_phase(values: Values) -> Q:
+    """Return the bound on the due time, if the state is a phase of ready jobs."""
+    phase = PHASES.get(values.get("state") or "")
+    return phases.due_condition(phase, clock.read(jobs_database())) if phase else Q()
 
 
 def _times(values: Values, column: str | None = None) -> Q:

@@ -17,6 +17,9 @@ from django_backwave.store.tags import tagged
 #: The most jobs that are counted of a state, and the most that are searched for a user who may see only some.
 MOST_COUNTED, MOST_SEEN = 1_000, 5_000
 
+#: More pairs of queue and priority than this are not read one by one.
+MOST_TRACKS = 60
+
 #: The newest rows in which errors and tags are looked up.
 RECENT = 1_000
 

@@ -1,0 +1,129 @@
+"""Ready jobs are due, retrying or scheduled. Each phase has a tab, a list and a badge."""
+
+import re
+
+import pytest
+from django.contrib import admin
+from django.db import connection
+
+from django_backwave import JobState
+from django_backwave.admin import JobAdmin
+from django_backwave.core.outcome import ErrorInfo, Failed, Snoozed, Unroutable
+from django_backwave.models import Job
+from django_backwave.monitoring.reads import listed
+from tests.admin.conftest import url
+from tests.factories import after, claimed, ready, report, row, send
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+JOBS = url("job", "changelist")
+FAILED = Failed(ErrorInfo(class_path="shop.OutOfStock", message="", traceback=""))
+
+
+def ended(outcome, **changes):
+    job = claimed(**changes)
+    send(report(job, outcome))
+    return row(job)
+
+
+@pytest.fixture
+def jobs():
+    return {
+        "due": {ready(), ready(failures=1, attempt=1)},
+        "retrying": {ended(FAILED), ended(FAILED, priority=5), ended(Unroutable("no such handler"))},
+        "scheduled": {
+            ready(run_after=after(60)),
+            ready(run_after=after(60), queue="mail"),
+            ended(Snoozed(60)),
+            ended(Snoozed(60), failures=1),
+        },
+    }
+
+
+def tabs(client):
+    found = re.findall(r"<strong>([\d,+]+)</strong> (due|retrying|scheduled)<", client.get(JOBS).text)
+    return [number for number, _label in found]
+
+
+def shown(client, **query):
+    return set(client.get(JOBS, query).context["cl"].result_list)
+
+
+@pytest.mark.parametrize("most_tracks", [60, 1], ids=["few queues", "many queues"])
+def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks):
+    monkeypatch.setattr(listed, "MOST_TRACKS", most_tracks)
+    monkeypatch.setattr("django_backwave.admin.jobs.walks.MOST_TRACKS", most_tracks)
+    claimed()
+
+    assert tabs(viewer) == ["2", "3", "4"]
+    for phase, expected in jobs.items():
+        assert shown(viewer, state=phase) == expected
+        assert f'href="?state={phase}" aria-current="page"' in viewer.get(JOBS, {"state": phase}).text
+    assert shown(viewer, state="ready") == set().union(*jobs.values())
+    assert shown(viewer, state="retrying", waits="due") == set()
+
+
+def test_a_jobs_page_has_the_badge_of_its_tab(viewer, jobs):
+    for phase, of_phase in jobs.items():
+        for job in of_phase:
+            page = viewer.get(url("job", "change", job.pk)).text
+            assert re.search('"bw-identity"><span.*?>(.*?)<', page)[1] == phase
+
+
+def test_all_jobs_become_due_in_time(viewer, jobs, clock):
+    clock.advance(days=1)
+
+    assert tabs(viewer) == ["9", "0", "0"]
+
+
+def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
+    monkeypatch.setattr(listed, "MOST_COUNTED", 2)
+    monkeypatch.setattr(listed, "MOST_SEEN", 2)
+    ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready(queue="a")
+    for _ in range(5):
+        ready(queue="a", run_after=after(3600))
+
+    assert tabs(viewer) == ["1", "2+", "2+"]
+
+
+@pytest.mark.only_on("postgres")
+def test_postgres_compiles_neither_the_counts_nor_the_list_and_keeps_its_setting(viewer, jobs):
+    def jit():
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW jit")
+            return cursor.fetchone()[0]
+
+    def record(execute, sql, params, many, context):
+        if "UNION" in sql and "unroutable_since" in sql:
+            settings.append(jit())
+        return execute(sql, params, many, context)
+
+    settings = []
+    with connection.cursor() as cursor:
+        cursor.execute("SET LOCAL jit = on")
+
+    with connection.execute_wrapper(record):
+        viewer.get(JOBS, {"state": "retrying"})
+
+    assert (settings, jit()) == (["off", "off"], "on")
+
+
+def test_hidden_jobs_are_not_counted(viewer, jobs, monkeypatch):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).filter(queue="mail")
+
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
+
+    assert tabs(viewer) == ["0", "0", "1"]
+
+
+@pytest.mark.parametrize("phase", ["due", "retrying", "scheduled"])
+def test_cancel_all_takes_only_the_jobs_of_the_tab(superuser, jobs, phase):
+    address = f"{url('job', 'matching_cancel')}?state={phase}"
+    assert address in superuser.get(JOBS, {"state": phase}).text
+    assert superuser.get(address).context["filters"] == [("State", phase)]
+
+    superuser.post(address)
+
+    assert set(Job.objects.filter(state=JobState.CANCELLED)) == jobs[phase]
