@@ -6,6 +6,12 @@ SCHEMA = "backwave.celery/1"
 #: The key of the tag that holds the task's id.
 TAG = "celery"
 
+#: The name of the job that sends the task of an entry of ``beat_schedule``.
+BEAT_JOB = "backwave.celery_beat"
+
+#: The header of such a task, and the key of its job's tag, that hold the id of the job that sent it.
+SENDER_HEADER, SENDER_TAG = "backwave_sent_by", "celery-beat"
+
 #: The error class of an attempt that ended with ``retry()``. Workers of 0.3.0 count retries by it, so the
 #: class of the task's own exception is stored in the message: "[path] text".
 RETRY = "django_backwave.contrib.celery.history.TaskRetry"

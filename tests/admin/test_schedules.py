@@ -241,6 +241,24 @@ def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, 
     assert ("blocked" in page, "4 h ago" in page) == (True, True)
 
 
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_schedule_whose_last_job_is_retrying_says_so(superuser, clock, overlap):
+    def badges():
+        return re.findall('"bw-badge.*?>(.*?)<', text(superuser.get(at("changelist"))))
+
+    ticking(overlap=overlap)
+    live(clock, HOUR, keeper())
+    assert badges() == ["on time", "due"]
+
+    Job.objects.update(failures=7, due_at=clock.now + HOUR / 2)
+    assert badges() == ["last job is retrying", "retrying"]
+    assert "7/10 failed" in text(superuser.get(at("change", "code:tick")))
+    Job.objects.update(due_at=clock.now)
+    assert badges() == ["last job is retrying", "due"]
+    Job.objects.update(state=JobState.SUCCEEDED)
+    assert badges() == ["on time", "succeeded"]
+
+
 def last_jobs(client):
     """Return the title of the table of last jobs, and their ids."""
     table = client.get(at("change", "code:tick")).context["last_jobs"]

@@ -16,10 +16,12 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import address, linked
 from django_backwave.base.durations import NOTHING
 from django_backwave.base.instants import for_users
+from django_backwave.core.celery import BEAT_JOB
+from django_backwave.core.states import SUCCEEDED, UNFINISHED, ReadyPhase
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.times import Every
 from django_backwave.features.schedules.decide import Row
-from django_backwave.features.schedules.reads import Condition, Status
+from django_backwave.features.schedules.reads import Condition, LastJob, Status
 from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.models import Job
 
@@ -39,11 +41,15 @@ _BADGES = {
 
 @dataclass
 class Shown:
-    """A schedule as templates use it. ``declared``: its definition in this code, if any."""
+    """A schedule as templates use it. ``declared``: its definition in this code, if any.
+
+    ``last_job`` is the status's ``working_job``, and ``last_phase`` is its phase if it is ready.
+    """
 
     status: Status
     declared: Schedule | None
     last_job: Job | None
+    last_phase: ReadyPhase | None
     may_view_jobs: bool
     site: str
 
@@ -69,6 +75,14 @@ class Shown:
         """The time that applies without an override."""
         return self.declared.rule.text if self.declared else self.row.rule
 
+    @property
+    def is_retrying(self) -> bool:
+        """Whether its last job has failed, and waits for another attempt or is making one."""
+        job = self.last_job
+        if job is None or job.state not in UNFINISHED or self.last_phase is ReadyPhase.SCHEDULED:
+            return False
+        return self.last_phase is ReadyPhase.RETRYING or job.failures > 0
+
     def name(self) -> SafeString:
         """Return its name for a narrow column."""
         return display.breaking(self.row.name)
@@ -76,6 +90,9 @@ class Shown:
     def badge(self) -> SafeString:
         """Return its condition, and who has paused it."""
         badge = display.badge(*_BADGES[self.status.condition])
+        # Not a Condition: scripts read those from backwave_status, and one retry must not alarm them.
+        if self.status.condition is Condition.ON_TIME and self.is_retrying:
+            badge = display.badge(_("last job is retrying"), "warn")
         by = self.row.paused_by
         return display.two_lines(badge, _("by %(actor)s") % {"actor": by}) if by else badge
 
@@ -104,14 +121,18 @@ class Shown:
         return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NOTHING
 
     def last(self) -> Any:
-        """Return its last job's state as a link, and how long ago that was enqueued."""
+        """Return its last job's state as a link, how long ago that was enqueued, and its failures."""
         job, at = self.last_job, self.status.last_at
         at = self.status.last_job.enqueued_at if self.status.last_job else at
         ago = "" if at is None else display.relative(at, self.status.at)
         if job is None:
             return ago or NOTHING
         url = address("job_change", job.pk, site=self.site) if self.may_view_jobs else ""
-        return display.two_lines(linked(url, display.state_badge(job)), ago)
+        working = self.status.working_job
+        is_sender = working is not None and has_only_sent(working)
+        state = sent_badge() if is_sender else display.state_badge(job, self.last_phase)
+        cell = display.two_lines(linked(url, state), ago)
+        return display.two_lines(cell, display.failed_count(job)) if job.failures else cell
 
     def facts(self) -> list[tuple[Any, Any]]:
         """Return the labels and values of its page."""
@@ -134,6 +155,16 @@ class Shown:
                 (_("Occurrence parameter"), schedule.occurrence or NOTHING),
             ]
         return facts
+
+
+def has_only_sent(job: Job | LastJob) -> bool:
+    """Whether a job's success means only that it has sent a Celery task."""
+    return job.name == BEAT_JOB and job.state == SUCCEEDED
+
+
+def sent_badge() -> SafeString:
+    """Return the badge for a Celery task that was sent, but whose job is not known."""
+    return display.badge(_("task sent"), "quiet")
 
 
 def time_cells(local: datetime) -> tuple[Any, str, str, str]:

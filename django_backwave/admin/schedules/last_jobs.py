@@ -13,7 +13,8 @@ from django_backwave.admin.common.table import TEXT, Table
 from django_backwave.admin.jobs import page
 from django_backwave.admin.jobs.rows import state_cell
 from django_backwave.admin.jobs.views import JobAdmin
-from django_backwave.admin.schedules.display import Shown
+from django_backwave.admin.schedules.display import Shown, has_only_sent, sent_badge
+from django_backwave.features.schedules.beat_tasks import tasks_sent_by
 from django_backwave.features.schedules.decide import key_of
 from django_backwave.models import Job
 from django_backwave.store.reads import generations
@@ -37,6 +38,10 @@ def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | Non
         walk = Walk(rest=named(schedule.job_name))
         ids = [job.pk for job in read_page(visible, walk, size=MOST).rows]
     ids += filter(None, [schedule.row.job_id])
+    tasks = tasks_sent_by(ids, using=visible.db)
+    if task := schedule.status.sent_task:
+        query = {"job": task.name}
+    ids = [tasks.get(job_id, job_id) for job_id in ids]
     found = list(visible.filter(pk__in=ids).order_by("-enqueued_at", "-pk"))
     if not found:
         return None
@@ -47,7 +52,7 @@ def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | Non
         [
             [
                 job_link(job.pk, schedule.site),
-                state_cell(job, details[job.pk]),
+                sent_badge() if has_only_sent(job) else state_cell(job, details[job.pk]),
                 display.when(job.enqueued_at, now),
                 page.took(job, now, is_discarded=details[job.pk].is_discarded),
             ]

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from django_backwave.features.schedules import reads as schedule_reads
     from django_backwave.features.schedules import schedule as scheduling
     from django_backwave.features.schedules.store import operate as schedule_store
+    from django_backwave.monitoring.reads import phases as phase_reads
     from django_backwave.store.reads import generations, monitor
 else:
     crontab = later("features.schedules.crontab")
@@ -49,6 +50,7 @@ else:
     monitor = later("store.reads.monitor")
     operations = later("admin.jobs.operations")
     page = later("admin.jobs.page")
+    phase_reads = later("monitoring.reads.phases")
     schedule_display = later("admin.schedules.display")
     schedule_forms = later("admin.schedules.forms")
     schedule_reads = later("features.schedules.reads")
@@ -244,13 +246,19 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def _shown(
         self, request: HttpRequest, statuses: list[schedule_reads.Status]
     ) -> list[schedule_display.Shown]:
-        jobs: Any = generations.states_of(
-            filter(None, (each.row.job_id for each in statuses)), using=jobs_database()
-        )
+        using = jobs_database()
+        job_ids = {each.row.id: each.working_job.pk for each in statuses if each.working_job}
+        jobs: Any = generations.states_of(job_ids.values(), using=using)
+        phases: Any = phase_reads.phases_of(jobs.values(), using=using)
         code, may_view_jobs = declarations.declared(), request.user.has_perm("django_backwave.view_job")
         return [
             schedule_display.Shown(
-                each, code.get(each.row.id), jobs.get(each.row.job_id), may_view_jobs, self.admin_site.name
+                status=each,
+                declared=code.get(each.row.id),
+                last_job=jobs.get(job_ids.get(each.row.id)),
+                last_phase=phases.get(job_ids.get(each.row.id)),
+                may_view_jobs=may_view_jobs,
+                site=self.admin_site.name,
             )
             for each in statuses
         ]

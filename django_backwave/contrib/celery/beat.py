@@ -10,6 +10,7 @@ from django_backwave.client.builtin import builtin
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH
+from django_backwave.core.celery import BEAT_JOB, SENDER_HEADER
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.declared import schedule
 
@@ -24,11 +25,15 @@ def _scheduler() -> Any:
     return scheduler
 
 
-@builtin("backwave.celery_beat", "celery", atomic=True, priority=HIGHEST)
+@builtin(BEAT_JOB, "celery", atomic=True, priority=HIGHEST)
 def send(context: JobContext, name: str) -> None:
     """Send the task of an entry. Each occurrence gets one, because this job is atomic."""
     scheduler = _scheduler()
-    scheduler.apply_async(scheduler.schedule[name], advance=False)
+    entry = scheduler.schedule[name]
+    # By this header the schedule finds its task, and can show how that has ended.
+    headers = {**(entry.options.get("headers") or {}), SENDER_HEADER: str(context.job_id)}
+    entry.options = {**entry.options, "headers": headers}
+    scheduler.apply_async(entry, advance=False)
 
 
 def _when(given: Any) -> str | timedelta:

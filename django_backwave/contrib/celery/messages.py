@@ -13,6 +13,7 @@ from kombu.utils import json
 
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
+from django_backwave.core.celery import SENDER_HEADER
 from django_backwave.core.jsontext import decode_json
 from django_backwave.models import Job
 from django_backwave.worker.running.errors import storable
@@ -21,6 +22,7 @@ from django_backwave.worker.running.errors import storable
 _VOLATILE = (
     *("retries", "eta", "argsrepr", "kwargsrepr", "origin", "parent_id", "root_id", "headers"),
     *("baggage", "trace", "sentry-", "x-datadog-"),
+    SENDER_HEADER,
 )
 
 

@@ -5,6 +5,7 @@
 - ``add_on.py`` gives a worker the thread of ``scheduler.py``, which looks at its ``timetable.py``.
   ``builds.py`` notices a key function or a hook that hangs there.
 - ``store/`` has all writes, and ``reads.py`` says how schedules are doing.
+  ``beat_tasks.py`` finds the Celery tasks that their jobs have sent.
 
 The public functions are in ``django_backwave.schedules``.
 """

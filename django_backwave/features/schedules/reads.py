@@ -20,8 +20,9 @@ from django_backwave.base.instants import to_utc
 from django_backwave.base.wordings import reason
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SOON
-from django_backwave.core.states import GIVEN_UP, UNFINISHED
+from django_backwave.core.states import GIVEN_UP, SUCCEEDED, UNFINISHED
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.beat_tasks import tasks_sent_by
 from django_backwave.features.schedules.crontab import stored_rule
 from django_backwave.features.schedules.decide import CODE, LATE, NEVER, STORED, Row, ScheduleRule, key_of
 from django_backwave.features.schedules.store.enqueue import by_ids, rows_of
@@ -76,6 +77,14 @@ class Status:
     at: datetime
     other_times: tuple[str, ...] = ()  # in a dispute, the other rules of live workers, each with a host
     last_job: LastJob | None = None
+    sent_task: LastJob | None = None  # the Celery task that the last job has sent, with CELERY_BEAT
+
+    @property
+    def working_job(self) -> LastJob | None:
+        """The job that does the last occurrence's work, and so says whether that has succeeded."""
+        if self.last_job and self.last_job.state != SUCCEEDED:
+            return self.last_job
+        return self.sent_task or self.last_job
 
     @property
     def last_at(self) -> datetime | None:
@@ -211,15 +220,16 @@ class Survey:
             yield reason("schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence))
 
     def _last_job(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
-        row = status.row
+        row, working = status.row, status.working_job
         jobs = Job.objects.using(self._using).filter(
-            pk__in=[row.job_id] if row.job_id else [], state__in=STATE_LABELS
+            pk__in=[working.pk] if working else [], state__in=STATE_LABELS
         )
         for job in jobs.defer("cause", *JSON_COLUMNS).readable():
             if status.blocked_for > LATE.total_seconds():
                 yield status.blockage()
             elif (
-                job.key not in (None, key_of(row.id))
+                job.pk == row.job_id
+                and job.key not in (None, key_of(row.id))
                 and row.last_at
                 and to_utc(job.enqueued_at) < row.last_at
             ):
@@ -248,16 +258,24 @@ class Survey:
         jobs = (
             Job.objects.using(self._using).only(*LastJob._fields[1:]).readable().values_list(*LastJob._fields)
         )
-        batches = batched(filter(None, (row.job_id for row in rows)), 1000)
+        job_ids = [row.job_id for row in rows if row.job_id]
+        tasks = tasks_sent_by(job_ids, using=self._using)
+        batches = batched([*job_ids, *tasks.values()], 1000)
         last = {job[0]: LastJob(*job) for batch in batches for job in jobs.filter(pk__in=batch)}
-        found = {row.id: self._status(row, last.get(row.job_id), seen=True) for row in rows}
+        sent: dict[UUID | None, LastJob | None] = {sender: last.get(task) for sender, task in tasks.items()}
+        found = {
+            row.id: self._status(row, last.get(row.job_id), seen=True, sent_task=sent.get(row.job_id))
+            for row in rows
+        }
         # No other database ever gets their rows.
         if self._using == jobs_database() or shards.known(self._using):
             for id in (self._declared.keys() & ids) - found.keys():
                 found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)
         return [found[id] for id in sorted(found)]
 
-    def _status(self, row: Row, job: LastJob | None, *, seen: bool) -> Status:
+    def _status(
+        self, row: Row, job: LastJob | None, *, seen: bool, sent_task: LastJob | None = None
+    ) -> Status:
         ids, names = self._served
         served = row.job_name in names if row.is_stored else row.id in ids
         retired = not (row.is_stored or served or row.id in self._declared)
@@ -270,6 +288,7 @@ class Survey:
             at=self.at,
             other_times=self._other_times(row),
             last_job=job,
+            sent_task=sent_task,
         )
         applies = {
             Condition.RETIRED: retired,
@@ -280,7 +299,7 @@ class Survey:
             Condition.LATE: self.at - due_at >= LATE,
             Condition.BLOCKED: status.blocked_for > LATE.total_seconds(),
             Condition.DISPUTED: status.other_times,
-            Condition.GIVEN_UP: job and job.state in GIVEN_UP,
+            Condition.GIVEN_UP: status.working_job and status.working_job.state in GIVEN_UP,
         }
         return replace(status, condition=next((each for each in applies if applies[each]), Condition.ON_TIME))
 

@@ -1,0 +1,96 @@
+"""With CELERY_BEAT, a schedule reports how its task is doing, and not only that the task was sent."""
+
+import re
+from importlib import import_module
+
+import pytest
+
+from django_backwave import schedules
+from django_backwave.client import registry
+from django_backwave.contrib.celery.messages import Message
+from django_backwave.core.celery import BEAT_JOB, SENDER_HEADER
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.admin.conftest import staff, url
+from tests.features.schedules.support import HOUR, declare, keeper, live
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+
+@pytest.fixture
+def run_entry(tasks, settings, monkeypatch, clock):
+    """Return a function that runs one occurrence of an entry of ``beat_schedule``."""
+    settings.BACKWAVE |= {"CELERY_BEAT": True}
+    beat = import_module("django_backwave.contrib.celery.beat")
+    declarations._declared.clear()
+    registry.register_builtin(beat.send)
+
+    def run(task, *args, **options):
+        entry = {"task": task, "schedule": HOUR, "args": args, "options": options}
+        monkeypatch.setitem(tasks.app.conf.changes, "beat_schedule", {"report": entry})
+        declare(beat.send, "@hourly", args=["report"], name="report")
+        live(clock, HOUR, keeper())
+        run_jobs(raise_errors=False)
+
+    return run
+
+
+@pytest.fixture
+def operator():
+    return staff("root", superuser=True)
+
+
+def badges(client, page="changelist", *args):
+    return re.findall('"bw-badge.*?>(.*?)<', client.get(url("schedule", page, *args)).text)
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        (("add", 1, 2), ["on time", "succeeded"]),
+        (("fail",), ["last job is a dead letter", "dead-lettered"]),
+        (("unreachable", True), ["last job is retrying", "retrying"]),
+    ],
+)
+def test_the_schedule_shows_the_state_of_its_task(run_entry, operator, call, expected):
+    run_entry(*call)
+
+    assert badges(operator) == expected
+    assert (
+        url("job", "change", Job.objects.get(name=call[0]).pk)
+        in operator.get(url("schedule", "changelist")).text
+    )
+    assert badges(operator, "change", "code:report") == [*expected, expected[1]]
+
+
+def test_a_dead_task_is_reported_after_its_sender_is_pruned(run_entry, operator):
+    run_entry("fail")
+    Job.objects.filter(name=BEAT_JOB).delete()
+
+    assert badges(operator) == ["last job is a dead letter", "dead-lettered"]
+    assert "schedule-given-up" in [each.code for each in schedules.why("report").reasons]
+
+
+def test_a_retry_in_a_job_of_its_own_is_followed(run_entry, operator):
+    run_entry("moves", {"queue": "mail", "countdown": 600})
+
+    assert Job.objects.filter(name="moves").count() == 2
+    assert badges(operator)[1] == "scheduled"
+
+
+def test_a_task_without_a_job_is_only_called_sent(run_entry, operator):
+    run_entry("fail")
+    Job.objects.filter(name="fail").delete()
+
+    assert badges(operator) == ["on time", "task sent"]
+
+
+def test_the_entrys_own_headers_are_sent_and_the_sender_makes_no_other_work(run_entry):
+    headers = {"colour": "red"}
+    run_entry("add", 1, 2, headers=headers)
+
+    message = Message.of_row(Job.objects.get(name="add"))
+    assert (message.headers["colour"], message.headers["celery_beat_task"]) == ("red", True)
+    assert SENDER_HEADER not in headers
+    assert message.repeats(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
