@@ -108,6 +108,32 @@ def test_postgres_compiles_neither_the_counts_nor_the_list_and_keeps_its_setting
     assert (settings, jit()) == (["off", "off"], "on")
 
 
+def test_a_login_that_sees_no_job_gets_no_counts(viewer, jobs, monkeypatch):
+    class Nothing(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).none()
+
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Nothing)
+
+    assert tabs(viewer) == ["0", "0", "0"]
+
+
+def test_a_projects_own_state_filter_keeps_its_meaning_of_retrying(superuser, jobs, monkeypatch):
+    class OwnState(admin.SimpleListFilter):
+        title = parameter_name = "state"
+
+        def lookups(self, request, model_admin):
+            return [("retrying", "Retrying")]
+
+        def queryset(self, request, queryset):
+            return queryset.filter(failures__gt=0) if self.value() else queryset
+
+    monkeypatch.setattr(JobAdmin, "list_filter", (OwnState,))
+
+    assert shown(superuser, state="retrying") == set(Job.objects.filter(failures__gt=0))
+    assert "Cancel all" not in superuser.get(JOBS, {"state": "retrying"}).text
+
+
 def test_hidden_jobs_are_not_counted(viewer, jobs, monkeypatch):
     class Tenant(JobAdmin):
         def get_queryset(self, request):

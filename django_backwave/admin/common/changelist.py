@@ -14,7 +14,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.filters import PHASES, TypedFilter
 from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, trusting_first
@@ -103,6 +103,8 @@ class KeysetChangeList(ChangeList):
 
     def _page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
+        if values.get("state") in PHASES and "state" not in {spec.parameter_name for spec in self._typed}:
+            del values["state"]  # a project's own filter may mean something else by "retrying"
         walk = self.model_admin.get_walk(values)
         walk = replace(walk, rest=walk.rest & search)
         if walk.cut_at is not None:

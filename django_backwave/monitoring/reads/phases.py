@@ -119,7 +119,7 @@ def _count_ranges(
         phase: Any = Value(each.phases[0].value) if len(each.phases) == 1 else _phase(now)
         if limited_to is not None:
             visible = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])
-            phase = Case(When(IsNull(visible, True), then=Value("")), default=phase)
+            phase = Case(When(IsNull(visible, False), then=phase), default=Value(""))
         first = each.jobs.values(phase=phase)[: each.limit + 1]
         sql, values = first.query.get_compiler(using).as_sql()
         selects.append(f"SELECT {position}, phase, COUNT(*) FROM ({sql}) examined GROUP BY phase")
