@@ -1,6 +1,7 @@
 """A changelist that pages by key."""
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,10 +14,11 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.filters import PHASES, TypedFilter
 from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, trusting_first
+from django_backwave.monitoring.reads.jit import without_jit
 
 BEFORE, AFTER = "before", "after"
 
@@ -101,6 +103,8 @@ class KeysetChangeList(ChangeList):
 
     def _page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
+        if values.get("state") in PHASES and "state" not in {spec.parameter_name for spec in self._typed}:
+            del values["state"]  # a project's own filter may mean something else by "retrying"
         walk = self.model_admin.get_walk(values)
         walk = replace(walk, rest=walk.rest & search)
         if walk.cut_at is not None:
@@ -115,7 +119,8 @@ class KeysetChangeList(ChangeList):
             start, forward = None, True
 
         def read() -> Page:
-            page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
+            with without_jit(rows.db) if walk.rest else nullcontext():
+                page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
             require(all(map(is_sound, page.rows)))
             return page
 

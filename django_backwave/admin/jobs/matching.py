@@ -24,6 +24,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
 from django_backwave.admin.common.filters import (
+    PHASES,
     STATES,
     ErrorFilter,
     ExactNameFilter,
@@ -54,7 +55,6 @@ from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
-from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.operate import matching as store
 
 #: The most slices that one request changes, and the most windows that it searches.
@@ -268,6 +268,8 @@ def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _
             return None
         if (value := spec.value()) is not None:
             where, values[name] = where & spec.condition(value), value
+    if values.get("state") in PHASES and StateFilter not in model_admin.get_list_filter(request):
+        return None  # a project's own filter may mean something else by "retrying"
     words = [(KNOWN[name][1], _in_words(name, value)) for name, value in values.items()]
     return _Chosen(where, STATES.get(values.get("state", "")), words)
 
@@ -275,7 +277,7 @@ def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _
 def _in_words(name: str, value: str) -> Any:
     match name:
         case "state":
-            return STATE_LABELS[STATES[value]]
+            return dict(StateFilter.options)[value]
         case "waits":
             return WAITS[value]
         case "lane" if "/" not in value:
