@@ -18,6 +18,7 @@ _OF_A_NAME = {
     "given-up",
     "failing",
     "behind-key",
+    "behind-sequence",
     "unserved-name",
     "unroutable",
     "no-progress",

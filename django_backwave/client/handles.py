@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import timedelta
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -37,8 +38,8 @@ _READ: dict[str, Any] = {
 
 
 def restore(self: Any, state: list[Any]) -> None:
-    """Unpickle a result or a handle. One of an earlier release lacks the last field, ``database``."""
-    for each, value in zip(fields(self), [*state, None], strict=False):
+    """Unpickle a result or a handle. One of an earlier release lacks the last fields, which get None."""
+    for each, value in zip(fields(self), chain(state, repeat(None)), strict=False):
         object.__setattr__(self, each.name, value)
 
 

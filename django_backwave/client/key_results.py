@@ -42,7 +42,7 @@ def results_of(
 
     ``read``: also those that are new may have come further already.
     """
-    read = read or bool(new[0].after)  # only the row says whether it waits
+    read = read or bool(new[0].after or new[0].sequence)  # only the row says whether it waits
     # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
     # A single enqueue has mostly read its job already.

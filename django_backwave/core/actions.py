@@ -57,6 +57,7 @@ class RescheduleResult(Enum):
     RESCHEDULED = "rescheduled"
     RUNNING = "running"  # it had been claimed: nothing was changed
     ALREADY_FINISHED = "already finished"  # nothing was changed
+    IN_SEQUENCE = "in sequence"  # of "run now": it waits for an earlier job of its sequence, and is unchanged
 
 
 class ChangeResult(Enum):

@@ -34,6 +34,7 @@ WORDS = {
 }
 
 _UNSERVED = ("unserved", "unserved-lane", "undeclared-limit")
+_BEHIND_A_JOB = ("behind-key", "behind-sequence")
 
 #: For a rule, those that name its cause better if they speak of the same queue, schedule or running job.
 _BETTER = {
@@ -41,8 +42,16 @@ _BETTER = {
     "unsent": _UNSERVED,
     "undelivered": _UNSERVED,
     "behind-key": (*_UNSERVED, "late"),
-    "no-progress": ("late", "behind-limit", "behind-key", "schedule-blocked"),
-    "schedule-blocked": (*_UNSERVED, "late", "behind-limit", "behind-key", "unserved-name", "limit-stopped"),
+    "behind-sequence": (*_UNSERVED, "late", "behind-limit"),
+    "no-progress": ("late", "behind-limit", *_BEHIND_A_JOB, "schedule-blocked"),
+    "schedule-blocked": (
+        *_UNSERVED,
+        "late",
+        "behind-limit",
+        *_BEHIND_A_JOB,
+        "unserved-name",
+        "limit-stopped",
+    ),
     "schedule-late": ("schedule-unserved",),
 }
 
@@ -119,8 +128,8 @@ def _topics(concern: Concern) -> Iterator[object]:
 
 
 def _explained_topics(concern: Concern) -> Iterable[object]:
-    """Return the topics that a concern explains. A wait behind a key says nothing about its queue."""
-    return [concern.blocker] if concern.rule == "behind-key" else _topics(concern)
+    """Return the topics that a concern explains. A wait behind one job says nothing about its queue."""
+    return [concern.blocker] if concern.rule in _BEHIND_A_JOB else _topics(concern)
 
 
 def queue_words(figures: Figures) -> dict[str, list[str]]:

@@ -185,6 +185,26 @@ def behind_key(figures: Figures) -> Iterator[Concern]:
     return iter(longest.values())
 
 
+def behind_sequence(figures: Figures) -> Iterator[Concern]:
+    """The longest waits for earlier jobs of a sequence, for each queue and name."""
+    longest: dict[tuple[str, str, bool], Concern] = {}
+    for wait in sorted(figures.sequence_waits, key=lambda each: -each.age):
+        moves = figures.movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
+        if (wait.queue, wait.name, moves) not in longest and not wait.is_excused(figures.at, figures.paused):
+            longest[wait.queue, wait.name, moves] = _of(
+                wait.reason(),
+                wait.age,
+                "job",
+                query={"state": "waiting", "queue": wait.queue, "job": wait.name},
+                example=_the(wait.job_id),
+                queue=wait.queue,
+                subject=wait.name,
+                moves=moves,
+                blocker=str(wait.head.job_id),
+            )
+    return iter(longest.values())
+
+
 def failing(figures: Figures) -> Iterator[Concern]:
     """The jobs that have failed again and again for a while. Retries that succeed need nobody."""
     many = [item for item in figures.failures.items() if item[1][0] >= FAILURES]

@@ -40,6 +40,7 @@ RULES = {
     "many-due": Rule("late", "max_due", None, findings.many_due),
     "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.behind_limit),
     "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.behind_key),
+    "behind-sequence": Rule("behind", "max_due_age", "late-jobs", findings.behind_sequence),
     "unsent": Rule("late", "max_due_age", "late-messages", findings.unsent),
     "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.undelivered),
     "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.lapsed),

@@ -234,6 +234,8 @@ def run_now(
 ) -> dict[UUID, RescheduleResult]:
     """Make jobs that wait to run due now, even before their parents; return the result for each.
 
+    A job that waits for an earlier one of its sequence is left as it is.
+
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         actor: Who asks. If given, the change is recorded as an Action.

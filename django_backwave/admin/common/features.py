@@ -7,12 +7,12 @@ from django.db.models import Model
 from django.http import HttpRequest
 
 from django_backwave.conf import jobs_database
-from django_backwave.models import Key, Latch, Limit, Outgoing, Schedule, Tag
+from django_backwave.models import JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag
 from django_backwave.monitoring.reads import tables
 from django_backwave.store.database.timeouts import time_limit
 
 #: A project uses a feature if its table has a row.
-_OPTIONAL: tuple[type[Model], ...] = (Key, Latch, Limit, Outgoing, Schedule, Tag)
+_OPTIONAL: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
 
 #: Seconds for the query.
 _TIME_LIMIT = 0.5

@@ -32,7 +32,7 @@ def asks_about(operation: Operation, job: Job) -> bool:
     if operation is DISCARD:
         return job.state in GIVEN_UP
     if operation is RUN_NOW:
-        return job.state == WAITING and job.lane is None
+        return job.state == WAITING and job.lane is None and not job.sequence
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
 
 

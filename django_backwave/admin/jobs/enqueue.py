@@ -21,6 +21,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.client import key_results
 from django_backwave.client.arguments.tags import call_in
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.keys import FixedKey
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.placement import located
 from django_backwave.conf import jobs_database
@@ -94,6 +95,8 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
     if source is None:
         return task
     options = {option: getattr(source, field) for option, field in OPTIONS.items()}
+    if source.sequence and task.sequence is None:  # it came from ``using()``
+        options["sequence"] = FixedKey(source.sequence)
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
 
@@ -121,6 +124,8 @@ def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
 def _command(task: BackWaveTask, form: CallForm, kept: dict[str, Any]) -> Command:
     """Return the enqueue, with one id for each form and what was typed into it."""
     command = task.prepare(*form.call.args, **form.call.kwargs).command()
+    if command.job.sequence and kept.get("after"):
+        raise InvalidJob(_("That job has parents, which a job in a sequence can't have."))
     # The usual digest covers the headers, in which a trace id differs at the second click.
     typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()

@@ -257,7 +257,13 @@ RUN_NOW = Operation(
     permission=OPERATE,
     run=adjust.run_now,
     changes={RescheduleResult.RESCHEDULED: gettext_lazy("Made due now.")},
-    single={RescheduleResult.RESCHEDULED: gettext_lazy("The job is due now."), **_NOT_RESCHEDULED},
+    single={
+        RescheduleResult.RESCHEDULED: gettext_lazy("The job is due now."),
+        RescheduleResult.IN_SEQUENCE: gettext_lazy(
+            "Nothing was changed: the job waits for the earlier jobs of its sequence."
+        ),
+        **_NOT_RESCHEDULED,
+    },
 )
 
 MOVE = Operation(

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
+from urllib.parse import urlencode
 from uuid import UUID
 
 from django.db.models import Q
@@ -42,6 +43,7 @@ class JobPage:
     state: SafeString
     reasons: list[Reason]
     may_run_now: bool
+    may_discard_head: bool
     may_requeue_parent: bool
     may_cancel: bool
     may_requeue: bool
@@ -73,18 +75,20 @@ def job_page(
     reasons = [_unless_hidden(each, visible, using) for each in reasons]
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
+    can_start_sooner = not job.sequence if waits_for_jobs else job.due_at > now
     tried = attempts.of(job, now=now, secrets=secrets, using=using)
     return JobPage(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job),
         reasons=reasons,
-        may_run_now=may["operate"] and state in PENDING and (waits_for_jobs or job.due_at > now),
+        may_run_now=may["operate"] and state in PENDING and can_start_sooner,
+        may_discard_head=may["discard"] and bool(job.sequence),
         may_requeue_parent=may["requeue"],
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
         may_requeue=may["requeue"] and state in REQUEUEABLE,
         may_discard=may["discard"] and state in GIVEN_UP,
         may_operate=may["operate"] and state in PENDING,
         due_input=display.for_input(job.due_at),
-        facts=[*_facts(job, now), *_lane(job, site if may["view_limit"] else None)],
+        facts=[*_facts(job, now), *_lane(job, site if may["view_limit"] else None), *_sequence(job, site)],
         lease=_lease(job, now, using) if state is JobState.RUNNING else [],
         arguments=display.call(job.name, job.payload, is_celery=job.schema == celery.SCHEMA)
         if secrets
@@ -164,6 +168,13 @@ def _lane(job: Job, site: str | None) -> Facts:
             linked(address("limit_change", job.lane, site=site) if site else "", job.lane.removesuffix("/")),
         )
     ]
+
+
+def _sequence(job: Job, site: str) -> Facts:
+    if not job.sequence:
+        return []
+    url = f"{address('job_changelist', site=site)}?{urlencode({'sequence': job.sequence})}"
+    return [(_("Sequence"), linked(url, job.sequence))]
 
 
 def _progress(job: Job, now: datetime, *, secrets: bool) -> Facts:

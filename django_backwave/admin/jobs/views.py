@@ -37,7 +37,7 @@ from django_backwave.admin.common.links import address
 from django_backwave.admin.common.paging import Walk
 from django_backwave.admin.jobs.access import JobAccess
 from django_backwave.admin.jobs.times import SinceFilter, UntilFilter
-from django_backwave.admin.jobs.waits import LaneFilter, WaitsFilter
+from django_backwave.admin.jobs.waits import LaneFilter, SequenceFilter, WaitsFilter
 from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import ids_in, read_name
@@ -136,6 +136,7 @@ class JobAdmin(JobAccess):
         SinceFilter,
         UntilFilter,
         KeyFilter,
+        SequenceFilter,
         ParentFilter,
         ChildFilter,
     )

@@ -1,4 +1,4 @@
-"""The filters by what a job waits for, and by its lane."""
+"""The filters by what a job waits for, by its lane and by its sequence."""
 
 from collections.abc import Collection
 from functools import cached_property
@@ -10,10 +10,10 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.admin.common.filters import MOST_SUGGESTIONS, TypedFilter
 from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.bounds import KEY_LENGTH, LANE_LENGTH
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.user_input import cleaned
-from django_backwave.models import Limit
+from django_backwave.models import JobSequence, Limit
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
@@ -71,6 +71,19 @@ def waiting_for(waits: str) -> Q:
         case "after":
             return latch_rows.AFTER_OTHERS
     return Q(pk__in=latch_reads.held_by_failures(using=using).values("pk"))
+
+
+class SequenceFilter(TypedFilter):
+    """Jobs of one sequence."""
+
+    title = _("sequence")
+    parameter_name = "sequence"
+    feature = JobSequence
+    longest = KEY_LENGTH
+
+    def clean(self, typed: str) -> str:
+        """Change nothing: the names are compared byte for byte."""
+        return typed
 
 
 class LaneFilter(TypedFilter):

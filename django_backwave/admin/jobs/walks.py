@@ -78,9 +78,10 @@ def of_jobs(values: Values) -> Walk:
 
 def _searched(values: Values) -> Q:
     """Return the conditions that no index ever serves."""
-    name, job, error = (values.get(each) for each in ("name", "job", "error"))
+    name, job, error, sequence = (values.get(each) for each in ("name", "job", "error", "sequence"))
     found = name_contains(name) if name else Q()
     found &= named(job) if job else Q()
+    found &= Q(sequence=sequence) if sequence else Q()
     return found & failed_with(error) if error else found
 
 

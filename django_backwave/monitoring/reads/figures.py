@@ -28,7 +28,15 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable, is_unreadable, skipping
-from django_backwave.monitoring.reads import backlog, children, key_waits, lane_waits, locks, unroutable
+from django_backwave.monitoring.reads import (
+    backlog,
+    children,
+    key_waits,
+    lane_waits,
+    locks,
+    sequences,
+    unroutable,
+)
 from django_backwave.monitoring.reads.backlog import Backlog, Counts
 from django_backwave.monitoring.reads.key_waits import KeyWait
 from django_backwave.monitoring.reads.lane_waits import Wait
@@ -343,6 +351,15 @@ class Figures:
             return []
         running = (each.id for each in self.holders)
         return key_waits.find(running, self.at, most_parents=self._bounds.children, using=self.using)
+
+    @cached_property
+    def sequence_waits(self) -> list[sequences.SequenceWait]:
+        """The due jobs that wait for an earlier job of their sequence."""
+        if not self._waiting_queues:
+            return []
+        return sequences.waits(
+            waiting_jobs(self.using), self.at, most=self._bounds.children, using=self.using
+        )
 
     # Schedules, RabbitMQ and the outbox.
 

@@ -51,6 +51,7 @@ from django_backwave.monitoring.reads import (
     latches,
     limits,
     locks,
+    sequences,
     verdicts,
 )
 from django_backwave.monitoring.reads.lane_waits import Cause
@@ -60,6 +61,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
+from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
 from django_backwave.store.reads.failures import last_errors
 from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
@@ -316,13 +318,23 @@ class _Inquiry:
 
     def _waiting(self) -> Iterable[Reason]:
         if found := latches.why_waiting(self.job, self.at, using=self.using):
-            return [*found, *self._behind_key()] if self._workers else [*found, reason("no-worker")]
+            too_long = chain(self._behind_key(), self._behind_sequence())
+            return [*found, *too_long] if self._workers else [*found, reason("no-worker")]
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
         if moved.exists():
             return [reason("after-untold", seconds=0.0)]
         if relatives.of(self.job.pk, Side.PARENTS, with_order=True, using=self.using).exists():
             return [reason("after-untold/stranded", seconds=0.0)]
         return [reason("waiting")]
+
+    def _behind_sequence(self) -> Iterator[Reason]:
+        """Say that a job has waited too long for the head of its sequence."""
+        own = Job.objects.using(self.using).filter(pk=self.job.pk)
+        for wait in sequences.waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
+            moves = self._movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
+            is_excused = wait.is_excused(self.at, pauses(names_of=discovery.names_of, using=self.using))
+            if not is_excused and verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+                yield wait.reason()
 
     def _behind_key(self) -> Iterator[Reason]:
         """Say that a replacement has waited too long for an older job of its key, unless it is paused."""

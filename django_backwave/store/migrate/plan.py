@@ -46,8 +46,7 @@ def _was_begun(first: Migration, using: str) -> bool:
     connection = connections[using]
     if connection.features.can_rollback_ddl:
         return False
-    made = {f"{first.app_label}_{one.name_lower}" for one in first.operations if isinstance(one, CreateModel)}
-    if not (there := made.intersection(connection.introspection.table_names())):
+    if not (there := _new_tables(first).intersection(connection.introspection.table_names())):
         return False
     models = first.mutate_state(ProjectState()).apps.get_models()
     with connection.cursor() as cursor:
@@ -57,6 +56,38 @@ def _was_begun(first: Migration, using: str) -> bool:
             for options in (model._meta for model in models)
             if options.db_table in there
         )
+
+
+def needed_by_data_migrations(
+    plan: Iterable[tuple[Migration, bool]], *, using: str
+) -> list[tuple[Migration, bool]]:
+    """Return the plan for this app, if a data migration comes after only some of its migrations.
+
+    Such a migration depends on what was our latest when it was written, but enqueues with today's code.
+    """
+    forwards = [one for one, backwards in plan if not backwards]
+    if not any(map(_may_enqueue, forwards)):
+        return []
+    executor = MigrationExecutor(connections[using])
+    graph = executor.loader.graph
+    latest = graph.leaf_nodes("django_backwave")
+    needed = [(one, False) for one, backwards in executor.migration_plan(latest) if not backwards]
+    if not needed:
+        return []
+    tables = connections[using].introspection.table_names()
+    if any(_new_tables(one).intersection(tables) for one, _ in needed):
+        return []  # as under call_command("migrate", fake=True), which would fail if we created them
+    last, _ = needed[-1]
+    for migration in filter(_may_enqueue, forwards[: forwards.index(last)] if last in forwards else forwards):
+        ancestors = graph.forwards_plan((migration.app_label, migration.name))
+        if any(app_label == "django_backwave" for app_label, _ in ancestors):
+            return needed
+    return []
+
+
+def _new_tables(migration: Migration) -> set[str]:
+    created = (one for one in migration.operations if isinstance(one, CreateModel))
+    return {f"{migration.app_label}_{one.name_lower}" for one in created}
 
 
 def apply_first(plan: Iterable[tuple[Migration, bool]], *, using: str) -> None:

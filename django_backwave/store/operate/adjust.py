@@ -11,11 +11,12 @@ from django_backwave.base.instants import to_utc
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.models import Job
+from django_backwave.store import sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.latches import shut
+from django_backwave.store.latches import rows, shut
 from django_backwave.store.operate import locks
-from django_backwave.store.operate.actions import locked_states, record
+from django_backwave.store.operate.actions import locked_states, locked_states_and_sequences, record
 
 
 def reschedule(
@@ -39,13 +40,23 @@ def reschedule(
 def run_now(
     job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
-    """Reschedule jobs to now. They no longer wait for their parents either."""
+    """Reschedule jobs to now. They no longer wait for their parents, but none overtakes in a sequence."""
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
+        behind = _behind_in_sequence(ids, using, now)
+        ids = [job_id for job_id in ids if job_id not in behind]
         values = {"due_at": clock.instant(using, now), "first_due_at": None}
         states = _adjust("run_now", ids, values, "due now", actor=actor, using=using, now=now)
         shut.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
-    return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+    results = {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+    return results | dict.fromkeys(behind, RescheduleResult.IN_SEQUENCE)
+
+
+def _behind_in_sequence(job_ids: list[UUID], using: str, now: datetime | None) -> set[UUID]:
+    """Lock jobs, and return those that wait for an earlier job of their sequence."""
+    _, names = locked_states_and_sequences(job_ids, using)
+    sequences.advance_for_caller(names.values(), using=using, now=now)
+    return set(rows.jobs(list(names), using).filter(rows.AFTER_OTHERS).values_list("pk", flat=True))
 
 
 def change(

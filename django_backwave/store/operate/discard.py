@@ -15,12 +15,17 @@ from django_backwave.core.actions import DiscardResult
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.models import Action, Job
+from django_backwave.store import sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.ends import discarding
 from django_backwave.store.latches import rows, shut
 from django_backwave.store.operate import locks
-from django_backwave.store.operate.actions import bring_back, holding_with_descendants, locked_states
+from django_backwave.store.operate.actions import (
+    bring_back,
+    holding_with_descendants,
+    locked_states_and_sequences,
+)
 
 
 def discard(
@@ -44,7 +49,7 @@ def discard(
     if done is None:
         _warn_of_children(ids, using)
     with holding_with_descendants(ids, using=using, now=now) if done else locks.of_jobs(ids, using=using):
-        states = locked_states(ids, using, matching)
+        states, sequence_names = locked_states_and_sequences(ids, using, matching)
         going = {job_id for job_id, state in states.items() if state in among}
         at = clock.instant(using, now)
         Job.objects.using(using).filter(pk__in=going, state__in=among).update(
@@ -54,6 +59,7 @@ def discard(
             bring_back(going, actor=actor, using=using, now=now)
         else:
             shut.end_holds(going, using=using)
+        sequences.advance_for_caller(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value
         values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": result, "detail": note or None}

@@ -86,7 +86,9 @@ def requeue_step(
     if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
         return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
     ids, end = _last_ended(matching, _only(state, REQUEUEABLE), before, using)
-    ids = list(dict.fromkeys([*_ancestors(ids, matching, state, _instant(before), using), *ids]))
+    remaining = _yet_to_requeue(matching, state, _instant(before), using)
+    ids = list(dict.fromkeys([*_ancestors(ids, remaining), *ids]))
+    ids = list(dict.fromkeys([*_cancelled_in_sequences(ids, remaining), *ids]))
     results: dict[UUID, Enum] = {}
     unasked = _among(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
     for batch in batched(ids, SLICE):
@@ -152,17 +154,32 @@ def _among(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
     ]
 
 
-def _ancestors(
-    ids: list[UUID], matching: Q, state: JobState | None, before: datetime | None, using: str
-) -> list[UUID]:
-    """Return the jobs that this walk has yet to requeue and that must go before these, the oldest first.
+def _yet_to_requeue(
+    matching: Q, state: JobState | None, before: datetime | None, using: str
+) -> QuerySet[Job]:
+    jobs = Job.objects.using(using).filter(matching & REQUEUEABLES)
+    jobs = jobs if state is None else jobs.filter(state=state.value)
+    return jobs if before is None else jobs.filter(finished_at__lt=before)
+
+
+def _cancelled_in_sequences(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
+    """Return the cancelled ``jobs`` of the sequences that these will rejoin, the oldest first.
+
+    Each goes to the end of its sequence, so a walk from the newest would reverse their order.
+    """
+    cancelled = jobs.filter(state=CANCELLED, sequence__isnull=False)
+    found = (cancelled.filter(pk__in=batch) for batch in batched(ids, SLICE))
+    names = {name for some in found for name in some.values_list("sequence", flat=True)}
+    found = (cancelled.filter(sequence__in=batch) for batch in batched(names, SLICE))
+    return [pk for some in found for pk in some.order_by("enqueued_at", "pk").values_list("pk", flat=True)]
+
+
+def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
+    """Return those of the ``jobs`` that must be requeued before these, the oldest first.
 
     A child with "run_anyway" that went first would be free to start until its parent's slice.
     """
-    jobs = Job.objects.using(using).filter(matching & REQUEUEABLES)
-    jobs = jobs if state is None else jobs.filter(state=state.value)
-    jobs = jobs if before is None else jobs.filter(finished_at__lt=before)
-    latches = Latch.objects.using(using).filter(if_failed=IfFailed.RUN_ANYWAY)
+    latches = Latch.objects.using(jobs.db).filter(if_failed=IfFailed.RUN_ANYWAY)
     found, level = set[UUID](), set(ids)
     while level:
         level = set(_among(jobs, _related(latches, level, "child_id", "parent_id") - found))
