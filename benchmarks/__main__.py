@@ -30,6 +30,7 @@ from benchmarks.measures import (
     recovery,
     request,
     runners,
+    sequences,
     shards,
     sqlite,
     startup,
@@ -116,6 +117,11 @@ def of_steps(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> 
     )
 
 
+def of_sequences(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave and procrastinate."""
+    return sequences.measure(site, jobs=given.sequence_jobs, rounds=given.rounds)
+
+
 def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave and pgqueuer, as far as they were chosen."""
     return arrival.measure(
@@ -188,6 +194,7 @@ MEASURES: Mapping[str, Measure] = {
     "celery": of_celery,
     "forks": of_forks,
     "steps": of_steps,
+    "sequences": of_sequences,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "shards": of_shards,

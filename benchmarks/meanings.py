@@ -24,6 +24,8 @@ MEANINGS = {
     "more memory with one slot, but much less with four.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
     "sleeping jobs cost almost nothing.",
+    "sequences": "One sequence runs one job at a time, so its rate is low however many workers you have, and "
+    "many sequences run side by side.",
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",
     "mariadb": "The same jobs need more statements on MariaDB, so choose PostgreSQL if you have thousands of "
     "jobs a second.",

@@ -30,6 +30,7 @@ MEASURES = {
     "Celery's own worker",
     "steps": "what a step costs here and in django-absurd, what it costs to wake a job, and what sleeping "
     "jobs cost an idle worker",
+    "sequences": "how fast jobs are finished that must run in order, compared with procrastinate's locks",
     "arrival": "how long jobs wait when they arrive in a steady stream, compared with pgqueuer, with a "
     "network delay of 1 ms to the database",
     "mariadb": "what empty, limited and atomic jobs cost on MariaDB with mysqlclient",
@@ -70,6 +71,11 @@ SIZES = {
     "step-jobs": (5, 2, "jobs of 100 steps each, for --steps"),
     "wakings": (50, 10, "jobs that are woken, for --steps"),
     "sleepers": (10_000, 200, "jobs that sleep, for --steps"),
+    "sequence-jobs": (
+        1_000,
+        50,
+        "jobs of the short sequence, for --sequences; the other cases have ten times more",
+    ),
     "idle-seconds": (15, 2, "seconds for which the idle worker is watched"),
     "arrival-rate": (1_000, 200, "jobs that come in a second, for --arrival"),
     "arrival-seconds": (6, 2, "seconds for which they come"),
@@ -99,6 +105,7 @@ SIZES_OF = {
     "celery": ("tasks", "rounds"),
     "forks": ("fork-tasks", "rounds"),
     "steps": ("step-jobs", "wakings", "sleepers", "idle-seconds", "rounds"),
+    "sequences": ("concurrency", "sequence-jobs", "rounds"),
     "arrival": ("concurrency", "arrival-rate", "arrival-seconds", "rounds"),
     "mariadb": ("concurrency", "empty-jobs", "mariadb-jobs", "rounds"),
     "shards": ("concurrency", "shard-jobs", "rounds"),

@@ -21,6 +21,7 @@ from benchmarks.measures import (
     pickup,
     recovery,
     runners,
+    sequences,
     sqlite,
     startup,
     steps,
@@ -64,6 +65,8 @@ DELAY = 1.5
 IDLE = 0.01
 #: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
 ARRIVAL = 1.2
+#: A job's CPU time in the long sequence, as a multiple of that in the short one.
+LONG_SEQUENCE = 1.2
 SQLITE = 1500.0
 MEMORY, GROWTH = 70.0, 0.02
 
@@ -210,6 +213,17 @@ def of_steps(results: Results) -> Iterator[Target]:
     yield Target.at_most(f"{figure}: an idle worker's share of a core", IDLE, idle.get("client"), percent)
 
 
+def of_sequences(results: Results) -> Iterator[Target]:
+    """The cost of a longer backlog, and the rates beside procrastinate's."""
+    growth = costs.beside(results, sequences.LONG, sequences.SHORT)
+    yield Target.at_most(
+        "sequences: CPU time per job with ten times the backlog", LONG_SEQUENCE, growth, times
+    )
+    for case in (sequences.SHORT, sequences.LONG, sequences.MANY):
+        share = costs.beside(results, case, sequences.of_rival(case), costs.speed)
+        yield Target.at_least(f"sequences, {case}: of procrastinate's rate", 1.0, share, times)
+
+
 def of_arrival(results: Results) -> Iterator[Target]:
     """The median wait beside pgqueuer's."""
     wait = arrival.beside_rival(results, OURS[0])
@@ -313,6 +327,7 @@ FIGURES = {
     "runners": of_runners,
     "forks": of_forks,
     "steps": of_steps,
+    "sequences": of_sequences,
     "arrival": of_arrival,
     "flat": of_flat,
     "sqlite": of_sqlite,

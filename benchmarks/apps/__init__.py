@@ -34,6 +34,11 @@ def concurrency() -> int:
     return int(os.environ.get("BENCH_CONCURRENCY", "10"))
 
 
+def sequence_length() -> int:
+    """Return how many jobs with consecutive numbers must run in order; 0 if none must."""
+    return int(os.environ.get("BENCH_SEQUENCE_LENGTH", "0"))
+
+
 def tasks_per_child() -> int | None:
     """Return after how many tasks a process of Celery's tasks is replaced; None for never."""
     return int(os.environ.get("BENCH_TASKS_PER_CHILD", "0")) or None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+from itertools import groupby
 
 from procrastinate import App, PsycopgConnector
 
 from benchmarks import everyday
-from benchmarks.apps import database_url
+from benchmarks.apps import database_url, sequence_length
 from benchmarks.stamps import record
 
 EVERYDAY = everyday.VARIABLE in os.environ
@@ -45,5 +46,9 @@ async def enqueue(number: int) -> None:
 
 
 async def enqueue_many(numbers: list[int]) -> None:
-    """Enqueue jobs in one statement."""
+    """Enqueue jobs in one statement, or in one for each lock."""
+    if length := sequence_length():
+        for lock, its in groupby(numbers, key=lambda number: number // length):
+            await noop.configure(lock=str(lock)).batch_defer_async(*({"number": number} for number in its))
+        return
     await noop.batch_defer_async(*({"number": number} for number in numbers))

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from benchmarks.apps import concurrency
+from benchmarks.apps import concurrency, sequence_length
 from benchmarks.apps.django_tasks import connect
 from benchmarks.project import workloads
 from benchmarks.project.models import ACCOUNTS, Account, pay
@@ -44,6 +44,8 @@ def enqueue_many(numbers: list[int]) -> None:
     """Enqueue jobs in one transaction."""
     if KIND == "chain":
         chain(numbers)
+    elif KIND == "ordered":
+        backwave_enqueue_many(workloads.ordered, [((n, n // sequence_length()), {}) for n in numbers])
     elif KIND == "limited":
         backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANTS), {}) for n in numbers])
     else:

@@ -54,6 +54,12 @@ def keyed(number: int) -> None:
     record(number)
 
 
+@job(sequence="sequence:{sequence}")
+def ordered(number: int, sequence: int) -> None:
+    """Do nothing, after the earlier jobs of a sequence."""
+    record(number)
+
+
 @job(limit=Limit("wide", at_once=1000), turns="tenant:{tenant}")
 def limited(number: int, tenant: int) -> None:
     """Do nothing, under a limit that never binds."""

@@ -349,6 +349,18 @@ def test_a_webhook_that_comes_twice(recipe, rf):
     assert shop.payments.apply.call_args_list == [call({"id": "evt_1"})]
 
 
+def test_webhooks_in_order(recipe):
+    shop = recipe("Webhooks in order")
+    shop.requests.post.side_effect = [OSError, Mock(), Mock(), Mock()]
+    for customer, event in ((1, "paid"), (1, "shipped"), (2, "other")):
+        shop.deliver_webhook.enqueue(customer, "https://example.com/hook", event)
+
+    run_jobs(until=timedelta(hours=1), raise_errors=False)
+
+    sent = [each.kwargs["json"] for each in shop.requests.post.call_args_list]
+    assert sent == ["paid", "other", "paid", "shipped"]
+
+
 def test_fair_turns_for_tenants(recipe):
     shop = recipe("Fair turns for tenants")
     for tenant in "aaaaab":

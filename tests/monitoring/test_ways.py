@@ -52,6 +52,7 @@ from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import FATAL, end, finish, one, sweep
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
+from tests.store.sequences import support as sequences
 
 pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),
@@ -286,6 +287,16 @@ def replacement(then=lambda: None, **options):
         start(scene, one(**keyed))
         job = one(**keyed, **{name: time.read("default") + span for name, span in options.items()})
         then()
+        return scene.wait(job)
+
+    return make
+
+
+def in_sequence(then, **of_head):
+    def make(scene):
+        head = one(sequence="a", **{name: time.read("default") + span for name, span in of_head.items()})
+        job = one(sequence="a")
+        then(scene, head)
         return scene.wait(job)
 
     return make
@@ -559,6 +570,28 @@ WAYS = {
         "paused",
         "after",
         "overview status doctor max_paused",
+    ),
+    # In a sequence.
+    "behind a long job": Way(
+        in_sequence(Scene.running), "behind-sequence", "after behind-sequence", clear=cancel
+    ),
+    "behind a job that snoozes": Way(
+        in_sequence(lambda _, head: finish(head, Snoozed(10**5))), "behind-sequence", "after behind-sequence"
+    ),
+    "behind a job for later": Way(in_sequence(lambda *_: None, run_after=LATER), "", "after", QUIET),
+    "behind a dead letter": Way(
+        in_sequence(lambda _, head: finish(head, FATAL)),
+        "given-up held",
+        "after-dead",
+        clear=lambda job: (job.cancel(), discard_all(job)),
+    ),
+    "head, never freed": Way(
+        in_sequence(
+            lambda _, head: Job.objects.filter(pk=head.id).update(state=3, finished_at=head.enqueued_at)
+        ),
+        "untold",
+        "after-untold",
+        clear=lambda _: sequences.sweep(),
     ),
     # Under a limit.
     "turns": Way(in_lane(limited.resize, "a", start=False), "late", "limit-turn late"),

@@ -15,6 +15,7 @@ After each commit oracles compare what the database holds with what it held befo
     people      clients, operators, strangers and supervisors
     oracles     what must hold after each commit, and at the end
     steps       jobs with steps, and the senders of their events; step_oracles watches them
+    sequences   jobs that must run in order, and their oracle
     runs        a run from plan to result
     shrink      the smallest list of faults that still fails
     report      what to tell of it

@@ -66,6 +66,7 @@ class Plan:
     graphs: bool = False  # whether jobs come after others
     limits: bool = False
     steps: bool = False  # not with graphs: a child would wait with a parent whose event never comes
+    sequences: bool = False  # not with graphs, limits or steps
 
     def to_json(self) -> str:
         """Return the plan as text."""

@@ -135,6 +135,7 @@ class Oracles:
         self.dump = new
         self.world.graph.look(call, old, new)
         self.world.limits.look(new)
+        self.world.sequences.look(new)
         self.world.step_oracles.look(call, old, new)
         old = self.world.step_oracles.as_reported(call, old, new)
         for job in sorted({*old.jobs, *new.jobs}):
@@ -394,6 +395,7 @@ class Oracles:
     def _unfinished(self) -> list[str]:
         jobs = {job for job, row in self.dump.jobs.items() if row.state not in ENDS}
         jobs -= self.world.step_oracles.waiting()
+        jobs = {job for job in jobs if not self.world.sequences.is_held(job)}
         return sorted(job for job in jobs if not self.world.graph.is_held(job))
 
     def _told(self, job: str, row: Row) -> str:

@@ -84,9 +84,10 @@ class Client(Person):
             nonlocal lane
             with transaction.atomic(using=ALIAS):
                 job = self._world.limits.in_lane(self._world.graph.with_parents(spec), spec.number)
+                job = self._world.sequences.in_sequence(job, spec.number)
                 lane = job.lane or ""
                 try:
-                    if job.after:
+                    if job.after or job.sequence:
                         enqueue.insert_children([job], using=ALIAS)
                     else:
                         enqueue.insert_one(job, using=ALIAS)

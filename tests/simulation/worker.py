@@ -66,7 +66,7 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.features.steps.store import events
-from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
+from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, sequences, settle
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
@@ -567,6 +567,8 @@ class Process:
         expire.expire_waiting(using=ALIAS)
         while self.world.plan.graphs and self._latches.sweep(using=ALIAS).more:
             pass
+        if self.world.plan.sequences:
+            sequences.Sweeper(thorough=True).sweep(using=ALIAS)
         if self.world.plan.steps and self._sent.sweep(using=ALIAS)[0]:
             self.world.saw("woken for an event by the sweep")
             self.world.at(0.0, partial(self.host.wake, None), self)

@@ -19,6 +19,7 @@ from tests.simulation.faults import Faults, Plan
 from tests.simulation.graph import Graph
 from tests.simulation.limits import Limits
 from tests.simulation.oracles import Oracles, Violation
+from tests.simulation.sequences import Sequences
 from tests.simulation.step_oracles import StepOracles
 from tests.simulation.steps import with_steps
 from tests.simulation.streams import Stream, Streams
@@ -125,6 +126,7 @@ class World:
         self.step_oracles = StepOracles(self)
         self.graph = Graph(self)
         self.limits = Limits(self)
+        self.sequences = Sequences(self)
         self.by_id: dict[str, Spec] = {spec.job.id.hex: spec for spec in self.specs}
         self.oracles = Oracles(self)
         self.violation: Violation | None = None

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 MIGRATION = """
 from django.db import migrations
 
+from django_backwave.models import Job
 from django_backwave.store.enqueue import insert_one
 from tests.factories import new_job
 
@@ -30,6 +31,7 @@ class Migration(migrations.Migration):
 """
 
 ENQUEUE = "insert_one(new_job(lane='crm'), using=editor.connection.alias)"
+ENQUEUE_AND_READ = f"{ENQUEUE}; list(Job.objects.using(editor.connection.alias))"
 
 
 @pytest.fixture
@@ -67,6 +69,14 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
 
         assert Job.objects.using(OLD).count() == 1
         assert not connections[OLD].execute_wrappers
+
+
+@pytest.mark.parametrize("start", ["zero", "0031_enqueue_permission"])
+def test_a_data_migration_that_depends_on_an_earlier_release_finds_todays_columns(migrate_with, start):
+    with database_at(start):
+        migrate_with(ENQUEUE_AND_READ, [("django_backwave", "0031_enqueue_permission")])
+
+        assert Job.objects.using(OLD).count() == 1
 
 
 def test_an_error_about_another_table_gets_no_such_advice(migrate_with):

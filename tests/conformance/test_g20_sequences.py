@@ -1,0 +1,164 @@
+"""G20: a job starts only after every earlier job of its sequence has succeeded or dropped out."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.db import connection, connections, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import enqueue_many, operations
+from django_backwave.core.protocol import Verdict
+from django_backwave.models import Job, JobSequence, SequenceEntry
+from django_backwave.store.database.locking import lock_wait
+from django_backwave.testing import run_jobs
+from tests.factories import STRANGER, report, send
+from tests.store.latches.support import one, start
+from tests.store.sequences.support import atomic, fates, limited, plain, states, sweep
+
+pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.django_db(transaction=True)]
+
+
+@pytest.fixture
+def in_thread():
+    """Run a function on another connection."""
+    with ThreadPoolExecutor(1) as pool:
+        yield pool.submit
+        pool.submit(connections.close_all)
+
+
+def ran():
+    return [run.result.id for run in run_jobs(raise_errors=False)]
+
+
+def test_the_order_holds_across_handlers_queues_and_priorities():
+    jobs = [plain.enqueue("a"), atomic.enqueue("a"), limited.enqueue("a")]
+    jobs += enqueue_many(plain.using(priority=100), [(("a",), {})] * 3)
+
+    assert states(*jobs) == [job.state.label for job in jobs] == ["ready", *["waiting"] * 5]
+    assert ran() == [job.id for job in jobs]
+    sweep()
+    assert (SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0)
+
+
+@pytest.mark.parametrize("task", [plain, atomic])
+def test_a_success_frees_the_next_job_without_a_sweep(task):
+    jobs = [task.enqueue("a") for _ in range(3)]
+
+    run_jobs(limit=1)
+
+    assert states(*jobs) == ["succeeded", "ready", "waiting"]
+
+
+@pytest.mark.parametrize("fate", ["retry", "snooze", "dead"])
+def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
+    head, second, other = plain.enqueue("a"), plain.enqueue("a"), plain.enqueue("b")
+    fates.append(fate)
+
+    assert ran() == [head.id, other.id]
+    assert states(second, plain.enqueue("a")) == ["waiting", "waiting"]
+
+
+def test_a_stale_report_frees_nothing(clock):
+    head, second = one(sequence="a"), one(sequence="a")
+
+    assert send(report(start(head)), worker=STRANGER) == [Verdict.STALE]
+    sweep()
+    assert states(head, second) == ["running", "waiting"]
+
+
+def test_a_requeued_dead_letter_keeps_its_position_and_a_cancelled_job_goes_to_the_end():
+    head, second, third = (plain.enqueue("a") for _ in range(3))
+    fates.append("dead")
+    ran()
+    second.cancel()
+    assert states(third) == ["waiting"]
+
+    operations.requeue([second.id, head.id])
+
+    assert states(head, second, third) == ["ready", "waiting", "waiting"]
+    assert ran() == [head.id, third.id, second.id]
+
+
+def test_a_cancel_and_a_discard_free_the_next_job_without_a_sweep():
+    first, second, third = (plain.enqueue("a") for _ in range(3))
+
+    first.cancel()
+    assert states(second, third) == ["ready", "waiting"]
+    fates.append("dead")
+    ran()
+    second.discard()
+    assert states(third) == ["ready"]
+
+
+def test_the_sweep_frees_the_job_after_one_that_was_deleted():
+    head, second, third = (plain.enqueue("a") for _ in range(3))
+    Job.objects.filter(pk=head.id).delete()
+
+    sweep()
+
+    assert states(second, third) == ["ready", "waiting"]
+
+
+def test_run_now_overtakes_nothing_and_says_so():
+    _, second = plain.enqueue("a"), plain.enqueue("a")
+
+    assert list(operations.run_now([second.id]).values()) == [operations.RescheduleResult.IN_SEQUENCE]
+    assert states(second) == ["waiting"]
+
+
+def test_the_enqueue_is_only_a_write_of_the_callers_transaction():
+    with transaction.atomic():
+        assert states(plain.enqueue("a"), plain.enqueue("a")) == ["ready", "waiting"]
+        assert connection.run_on_commit == []
+        transaction.set_rollback(True)
+
+    assert (Job.objects.count(), SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0, 0)
+
+
+def test_other_jobs_never_touch_the_tables_of_sequences():
+    with CaptureQueriesContext(connection) as queries:
+        first, second = one(), one(key="k")
+        first.cancel()
+        first.requeue()
+        operations.run_now([second.id])
+        run_jobs(limit=2)
+
+    assert states(first, second) == ["succeeded", "succeeded"]
+    tables = (JobSequence._meta.db_table, SequenceEntry._meta.db_table)
+    assert [each["sql"] for each in queries if any(table in each["sql"] for table in tables)] == []
+
+
+@pytest.mark.needs("row_locks")
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits):
+    has_begun = threading.Event()
+
+    def enqueue(seconds):
+        with transaction.atomic(), lock_wait(seconds, "default"):
+            has_begun.set()
+            return plain.enqueue("a")
+
+    plain.enqueue("a").cancel()  # the sequence's row exists, so no insert of it is waited for
+    with transaction.atomic():
+        first = plain.enqueue("a")
+        assert states(in_thread(plain.enqueue, "b").result(90)) == ["ready"]
+        assert "lock" in str(in_thread(enqueue, 0.1).exception(90)).lower()
+        has_begun.clear()
+        second = in_thread(enqueue, 90)
+        has_begun.wait(90)
+        transaction.set_rollback(not commits)
+
+    assert states(second.result(90)) == ["waiting" if commits else "ready"]
+    assert (first.id in ran()) == commits
+
+
+@pytest.mark.needs("row_locks")
+def test_an_open_enqueue_delays_no_earlier_job_and_is_not_forgotten(in_thread):
+    enqueue_many(plain, [(("a",), {})] * 3)
+    with transaction.atomic():
+        last = plain.enqueue("a")
+        assert len(in_thread(run_jobs).result(90)) == 3
+        in_thread(sweep).result(90)
+
+    assert ran() == [last.id]
