@@ -17,7 +17,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.features.schedules.decide import CLOCK_ERROR, Row, key_of
 from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import by_instant
-from django_backwave.store import enqueue, keys
+from django_backwave.store import enqueue, keys, sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import lock_wait, skip_locked, writing
@@ -103,7 +103,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
     """Commit moves with their jobs, and return those that were made, by id.
 
     This is the fence of schedules: a move is made only while its row is exactly as it was read. One whose
-    row or key somebody else has locked is left out.
+    row, key or sequence somebody else has locked is left out.
     """
     with writing(using), lock_wait(LOCK_WAIT, using):
         rows = rows_of(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
@@ -114,7 +114,8 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
             for move in moves
             if move.before in mine or (move.jobs and move.before.without_failure() in mine)
         ]
-        held = keys.held_by_others([job for move in moves for job in move.jobs.values()], using=using)
+        jobs = [job for move in moves for job in move.jobs.values()]
+        held = sequences.held_by_others(jobs, using=using) | keys.held_by_others(jobs, using=using)
         moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
         landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
         failpoint("schedule: jobs written")
