@@ -2,6 +2,9 @@
 
 Each case is a drain with one worker, timed as `--drain` says. Both contestants run a case one after the
 other, and a ratio is the median of the rounds' ratios. The jobs of a sequence are enqueued one after another.
+
+With one sequence both workers run one job at a time. With more slots procrastinate would look for the next
+job of a lock only at its next poll, after five seconds.
 """
 
 from __future__ import annotations
@@ -31,12 +34,13 @@ def measure(site: Site, *, jobs: int, rounds: int) -> list[dict[str, Any]]:
     cases = []
     for name, count, length in ((SHORT, jobs, jobs), (LONG, 10 * jobs, 10 * jobs), (MANY, 10 * jobs, 10)):
         environment = {"BENCH_SEQUENCE_LENGTH": str(length)}
-        cases.append(floors.Case(name, floors.worker("ordered", **environment), count))
-        cases.append(floors.Case(of_rival(name), replace(RIVAL, environment=environment), count))
+        place = replace(site, concurrency=1) if length == count else site
+        cases.append((place, floors.Case(name, floors.worker("ordered", **environment), count)))
+        cases.append((place, floors.Case(of_rival(name), replace(RIVAL, environment=environment), count)))
     results = []
     for turn in range(rounds):
-        for case in cases:
-            found = floors.attempt(site, case, counted=False)
+        for place, case in cases:
+            found = floors.attempt(place, case, counted=False)
             results.append({"case": case.name, "round": turn, **found})
             say(f"  round {turn + 1}: {case.name}: {rate(found.get('rate'))} jobs/s")
     return results

@@ -234,6 +234,20 @@ def test_while_a_name_is_paused_each_claim_is_for_one_queue():
     assert (claim.queue, claim.more_queues) == ("mail", ())
 
 
+@pytest.mark.parametrize(
+    ("sequence", "paused", "expected"), [("a", [], ["mail"]), ("a", ["mail"], []), (None, [], [])]
+)
+def test_the_next_job_of_a_sequence_is_claimed_along_with_the_outcome(sequence, paused, expected):
+    bench = Bench(concurrency=10)
+    [job] = bench.running(sequence=sequence)
+    bench.paused(*paused)
+
+    commands = bench.finished(job)
+
+    assert of_kind(commands, Settle)
+    assert [claim.queue for claim in of_kind(commands, Claim)] == expected
+
+
 def test_slots_that_come_free_together_are_filled_by_one_claim():
     bench = Bench(concurrency=10, poll=60)
     jobs = bench.running(10)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.rest
 
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 NAMING = (".py", ".html", ".txt", ".yml", ".md")
-GUARANTEES = [f"G{number}" for number in range(1, 20)]
+GUARANTEES = [f"G{number}" for number in range(1, 21)]
 
 
 def name_of(page: Path) -> str:
