@@ -41,6 +41,12 @@ def test_the_order_holds_across_handlers_queues_and_priorities():
     assert (SequenceEntry.objects.count(), JobSequence.objects.count()) == (0, 0)
 
 
+def test_a_batch_gives_a_new_sequence_one_head():
+    jobs = enqueue_many(plain, [((customer,), {}) for customer in "abab"])
+
+    assert states(*jobs) == ["ready", "ready", "waiting", "waiting"]
+
+
 @pytest.mark.parametrize("task", [plain, atomic])
 def test_a_success_frees_the_next_job_without_a_sweep(task):
     jobs = [task.enqueue("a") for _ in range(3)]
