@@ -43,6 +43,8 @@ def tell(clock):
             _log_and_alert(clock)
             _newer_keys()
             _newer_steps()
+        if hasattr(django_backwave.models, "JobSequence"):  # since 0.6
+            _sequences(clock)
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
         if handlers.HAS_KEEP:
             _a_deletion_and_a_replacement()
@@ -115,6 +117,13 @@ def _a_deletion_and_a_replacement():
     handlers.index.enqueue("outdated", 1, works=False)
     run_jobs(queue="search", raise_errors=False)
     handlers.index.enqueue("newest", 1)
+
+
+def _sequences(clock):
+    for name in ("customer:7", "customer:8"):
+        in_order = step.using(sequence=name, queue_name="webhooks")
+        in_order.using(run_after=clock.now + HOUR / 2).enqueue(f"first of {name}")
+        in_order.enqueue(f"second of {name}")
 
 
 def _schedules(clock):

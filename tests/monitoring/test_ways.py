@@ -587,7 +587,7 @@ WAYS = {
     ),
     "head, never freed": Way(
         in_sequence(
-            lambda _, head: Job.objects.filter(pk=head.id).update(state=3, finished_at=head.enqueued_at)
+            lambda _, head: Job.objects.filter(pk=head.id).update(state=4, finished_at=head.enqueued_at)
         ),
         "untold",
         "after-untold",
