@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from django_backwave.monitoring.why import awhy, why
     from django_backwave.shards import current_shard, on_shard
 
-__version__ = "0.6.0.dev1"
+__version__ = "0.6.0.dev2"
 
 # For ``worker/processes/environment.py``. No code of ours runs earlier.
 _EARLY_ENVIRONMENT = dict(os.environ)

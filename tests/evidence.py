@@ -11,7 +11,7 @@ import pytest
 from tests.conformance.capabilities import may_skip
 
 #: What the files of `tests/conformance` hold.
-NAMES = [*(f"G{number}" for number in range(1, 20)), "retries", "expiry", "capabilities"]
+NAMES = [*(f"G{number}" for number in range(1, 21)), "retries", "expiry", "capabilities"]
 
 
 class Run:
