@@ -28,6 +28,9 @@ _JOB_ATTRIBUTES = {
     "seconds": "duration",
 }
 
+#: Where a record has the values of ``as_extra`` until they become attributes.
+_EXTRA = "_backwave_extra"
+
 #: Types whose text never needs quotes. To make that of a UUID takes longer than to look at all other values.
 _ONE_WORD = frozenset({UUID, int})
 
@@ -46,6 +49,11 @@ def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
     logger.warning(template, *args)
 
 
+def as_extra(**attributes: object) -> dict[str, object]:
+    """Return a log call's ``extra``. A plain one raises KeyError if a record factory sets the same name."""
+    return {_EXTRA: attributes}
+
+
 def quoted(value: object) -> object:
     """Return a value as a JSON string if it has spaces, quotes or control characters; else as it is."""
     if type(value) in _ONE_WORD:
@@ -58,7 +66,7 @@ def quoted(value: object) -> object:
 
 def _add_attributes(record: logging.LogRecord) -> bool:
     action, positions = _attributes(str(record.msg))
-    values = {"action": action}
+    values = {"action": action, **vars(record).pop(_EXTRA, {})}
     if isinstance(record.args, tuple):
         values |= {positions[at]: each for at, each in enumerate(record.args) if at in positions}
     for name, value in values.items():

@@ -27,19 +27,29 @@ def pay(works):
 """
 
 
-def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
+def json_project(tmp_path, more_settings=""):
     [logging] = (each.code for each in blocks(DOCS / "problems.md") if "JsonFormatter" in each.code)
     project = Project(tmp_path)
-    project.write("config/settings.py", f"{FILES['config/settings.py']}\nDEBUG = False\n{logging}")
+    settings = [FILES["config/settings.py"], "DEBUG = False", logging, more_settings]
+    project.write("config/settings.py", "\n".join(settings))
     project.write("shop/jobs.py", JOBS)
+    return project
+
+
+def drain(project):
+    with project.manage("backwave_worker", "--drain") as worker:
+        worker.wait_for("action=worker_stopped")
+        return [json.loads(line) for line in worker.said("action=")]
+
+
+def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
+    project = json_project(tmp_path)
     paid, unpaid = (
         ready(now=None, name="shop.jobs.pay", queue="card payments", payload=json.dumps(call), max_attempts=1)
         for call in ({"args": [True], "kwargs": {}}, {"args": [False], "kwargs": {}})
     )
 
-    with project.manage("backwave_worker", "--drain") as worker:
-        worker.wait_for("action=worker_stopped")
-        records = [json.loads(line) for line in worker.said("action=")]
+    records = drain(project)
 
     assert all(each["message"].startswith(f"action={each['action']} ") for each in records)
     ends = {each["job_id"]: each for each in records if each["action"] == "attempt_ended"}
@@ -49,3 +59,27 @@ def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
         ]
         assert facts == ["shop.jobs.pay", "card payments", 1, outcome, error]
         assert isinstance(ends[str(job.pk)]["duration"], float)
+
+
+RECORD_FACTORY = """
+import logging
+
+
+def with_error_class(*args, **kwargs):
+    record = logging.LogRecord(*args, **kwargs)
+    record.error_class = "the project's own"
+    return record
+
+
+logging.setLogRecordFactory(with_error_class)
+"""
+
+
+def test_a_record_factory_keeps_an_attribute_of_the_same_name(tmp_path):
+    project = json_project(tmp_path, RECORD_FACTORY)
+    ready(now=None, name="shop.jobs.pay", payload=json.dumps({"args": [True], "kwargs": {}}))
+
+    records = drain(project)
+
+    ends = [each for each in records if each["action"] == "attempt_ended"]
+    assert [each["error_class"] for each in ends] == ["the project's own"]
