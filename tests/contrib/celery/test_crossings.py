@@ -233,7 +233,7 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
 
 
 @pytest.mark.parametrize("passes_it", [True, False])
-def test_a_retry_is_known_by_the_exception_of_its_task(tasks, passes_it):
+def test_a_retry_is_known_by_the_exception_of_its_task(tasks, caplog, passes_it):
     sent, client = tasks.unreachable.delay(passes_it), staff("ana", "view_job")
     run_jobs()
     attempt = Attempt.objects.get()
@@ -247,6 +247,8 @@ def test_a_retry_is_known_by_the_exception_of_its_task(tasks, passes_it):
     assert [job.details.error for job in listed.context["cl"].result_list] == ["ConnectionError"]
     assert [each for each in ("TaskRetry", "s3cret") if each in page + listed.text] == []
     assert error_in(Mock(error=error)) == "ConnectionError"
+    ends = [each for each in caplog.records if getattr(each, "action", None) == "attempt_ended"]
+    assert [each.error_class for each in ends] == ["builtins.ConnectionError"]
     # Workers of 0.3.0 count a task's retries by this text.
     assert attempt.error_class == "django_backwave.contrib.celery.history.TaskRetry"
 
