@@ -33,6 +33,11 @@ class _CopyingStream:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
+    @property  # type: ignore[misc] # object's can be assigned
+    def __class__(self) -> type:
+        """Let ``isinstance()`` answer as it does for the stream."""
+        return type(self._stream)
+
     def write(self, text: str) -> int:
         written = self._stream.write(text)
         if text.strip() and not _thread.is_copying:
@@ -67,8 +72,8 @@ class _CopyingStream:
 
 def copy_to_log_files(level: int) -> None:
     """Wrap ``sys.stdout`` and ``sys.stderr``. ``level`` is that of the records."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)  # log_to_console() won't recognize the wrapper
+    # Not isinstance(), which would wrap a stream a second time.
+    if issubclass(type(sys.stdout), io.TextIOWrapper):
         sys.stdout = _CopyingStream(sys.stdout, level)
-    if isinstance(sys.stderr, io.TextIOWrapper):
+    if issubclass(type(sys.stderr), io.TextIOWrapper):
         sys.stderr = _CopyingStream(sys.stderr, level)

@@ -1,6 +1,7 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
 import gc
+import io
 import logging
 import os
 import re
@@ -400,6 +401,7 @@ def _ended(pid, **_):
 
 @app.task(name="prints")
 def prints():
+    assert isinstance(sys.stdout, io.TextIOWrapper)  # as code does before it calls reconfigure()
     print("100% printed")  # noqa: T201
     sys.stderr.writelines(["complained\n"])
     sys.stdout.buffer.write(b"as bytes\n")
