@@ -2,6 +2,9 @@
 
 from datetime import date, datetime
 
+from django.conf import settings
+
+from django_backwave.base.instants import for_users
 from django_backwave.client.arguments.annotated import reads_rows, shapes_of
 from django_backwave.client.jobs import BackWaveTask
 
@@ -14,16 +17,21 @@ def as_annotated(task: BackWaveTask, parameter: str, text: str, local: datetime)
     shape = None if task.json_only or not reads_rows(task) else shapes_of(task).get(parameter)
     if shape is None or shape.kinds not in ({date}, {datetime}):
         return text
-    value = _meant_by(text, local)
-    return value.date() if shape.kinds == {date} else value
+    named = _parsed(text, local)
+    if named.tzinfo is not None:
+        named = named.astimezone(local.tzinfo)
+    if shape.kinds == {date}:
+        return named.date()
+    if named.tzinfo is not None:
+        return named if settings.USE_TZ else for_users(named)
+    return named.replace(tzinfo=local.tzinfo if settings.USE_TZ else None, fold=local.fold)
 
 
-def _meant_by(text: str, local: datetime) -> datetime:
+def _parsed(text: str, local: datetime) -> datetime:
     """A format such as ``%Y-%m-01`` means another time than the occurrence's own."""
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:
         return local
-    if parsed.tzinfo is None:
-        return parsed.replace(tzinfo=local.tzinfo, fold=local.fold)
-    return parsed.astimezone(local.tzinfo)
+    # Other formats can pass for ISO 8601: ``%y%m%d%H`` would give the year 2703.
+    return parsed if abs(parsed.year - local.year) <= 1 else local

@@ -5,6 +5,7 @@ from functools import wraps
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.contrib.auth.models import User
 
 from django_backwave import job
 from django_backwave.models import Job
@@ -56,6 +57,7 @@ def behind_a_decorator(when: date):
         (takes_date, ":%Y-%m-%d", date(2027, 3, 9), "2027-03-09"),
         (takes_date, ":%Y-%m-01", date(2027, 3, 1), "2027-03-01"),
         (takes_date, ":%d.%m.%Y", date(2027, 3, 9), "09.03.2027"),
+        (takes_date, ":%y%m%d%M", date(2027, 3, 9), "27030930"),  # also reads as 30 September 2703
         (takes_date, "", date(2027, 3, 9), "2027-03-09T00:30:00+01:00"),
         (takes_datetime, "", datetime(2027, 3, 9, 0, 30, tzinfo=BERLIN), "2027-03-09T00:30:00+01:00"),
         (takes_datetime, ":%Y-%m-%d", datetime(2027, 3, 9, tzinfo=BERLIN), "2027-03-09"),
@@ -74,3 +76,26 @@ def test_the_handler_gets_its_type_and_the_key_keeps_the_string(handler, pattern
 
     assert repr(received) == repr([value])
     assert Job.objects.get().key.partition(":")[2] == text
+
+
+@job
+def counts_earlier_users(when: datetime):
+    received.append((when, User.objects.filter(date_joined__lt=when).count()))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "wall_time"),
+    [(":%Y-%m-%d %H:%M", "2027-03-09 00:30"), ("", "2027-03-08 23:30")],
+    ids=["as formatted", "an instant in TIME_ZONE"],
+)
+def test_without_time_zone_support_a_datetime_is_naive(settings, pattern, wall_time):
+    settings.USE_TZ, settings.TIME_ZONE = False, "UTC"
+    received.clear()
+    with virtual_clock(datetime(2027, 3, 8, tzinfo=UTC)) as clock:
+        declare(counts_earlier_users, "30 0 * * *", tz="Europe/Berlin", occurrence=f"when{pattern}")
+        worker = keeper()
+        clock.advance(DAY)
+        look(worker)
+        run_jobs()
+
+    assert received == [(datetime.fromisoformat(wall_time), 0)]
