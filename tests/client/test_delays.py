@@ -9,7 +9,7 @@ from django_backwave import JobState, Limit, enqueue_many, job
 from django_backwave.compat import task
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.models import Job
-from django_backwave.testing import run_jobs, virtual_clock
+from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, virtual_clock
 from tests.features.schedules.support import declare
 
 pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
@@ -104,3 +104,22 @@ def test_what_cannot_have_a_delay_says_so(settings):
         task(portable).using(run_after=MINUTES)
     with pytest.raises(InvalidSchedule, match="Leave out run_after"):
         declare(remind.using(run_after=MINUTES), "@daily")
+
+
+def test_an_assertion_finds_a_job_by_its_delay(clock):
+    remind.using(run_after=MINUTES).enqueue()
+    clock.advance(minutes=2)
+
+    assert_enqueued(remind.using(run_after=MINUTES))
+    assert_not_enqueued(remind.using(run_after=MINUTES - timedelta(minutes=1)))
+    assert_not_enqueued(remind.using(run_after=2 * MINUTES))
+
+
+def test_an_assertion_finds_a_postponed_job_by_its_delay(clock):
+    debounced = remind.using(key="index", on_conflict="replace", unique_for="pending", run_after=MINUTES)
+    debounced.enqueue()
+    clock.advance(minutes=4)
+    debounced.enqueue()
+
+    assert_enqueued(remind.using(run_after=MINUTES))
+    assert_not_enqueued(remind.using(run_after=MINUTES - timedelta(minutes=1)))
