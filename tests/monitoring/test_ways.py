@@ -276,6 +276,7 @@ def start(scene, job):
 def beside_progress(scene):
     """Ten minutes, so that only ``max_standstill`` is exceeded."""
     lively, *_ = (start(scene, one(queue_name="mail")) for _ in range(3))
+    Job.objects.update(timeout_seconds=None)
     job = one(queue_name="mail")
     scene.clock.advance(minutes=10), reports(lively)
     return job
@@ -728,12 +729,16 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
 def test_the_tools_follow_the_setting(name, key, superuser, clock, request, settings):
     scene = Scene(clock, request)
     job = WAYS[name].make(scene)
+    others = {"max_due_age": None}
+    if name == "replacement":  # within a timeout, the older job would count as moving
+        Job.objects.update(timeout_seconds=None)
+        others["max_running"] = None
     scene.announce()
     # why() says at once that a queue has no worker.
     tools = {"overview", "doctor"} | (set() if name == "unserved" else {"why"})
 
     for queue, expected in (("another", tools), (job.task.queue_name, set())):
-        given = {"max_due_age": None, "queues": {queue: {key: 7 * HOUR}}}
+        given = others | {"queues": {queue: {key: 7 * HOUR}}}
         settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": given}
         assert alarms(superuser, job)[0] & tools == expected
 
