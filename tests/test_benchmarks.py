@@ -53,6 +53,7 @@ from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
 from benchmarks.site import LOG, Place, Site
 from benchmarks.stamps import Recorder, Stamps
 from django_backwave.core.driver import driver
+from tests.programs import require
 
 pytestmark = pytest.mark.rest
 
@@ -289,9 +290,12 @@ def test_a_second_run_beside_the_first_is_refused(tmp_path: Path, monkeypatch: p
 
 
 def test_a_revision_is_the_last_commit_of_the_package(tmp_path: Path) -> None:
+    program = require("git")
+
     def git(*arguments: str) -> str:
         identity = ["-c", "user.name=t", "-c", "user.email=t@example.org"]
-        return subprocess.check_output(["git", "-C", str(tmp_path), *identity, *arguments], text=True).strip()
+        command = [program, "-C", str(tmp_path), *identity, *arguments]
+        return subprocess.check_output(command, text=True).strip()
 
     package = tmp_path / "django_backwave"
     package.mkdir()

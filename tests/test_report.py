@@ -9,6 +9,7 @@ import pytest
 
 from tests import report
 from tests.parts import FIRST, REST, WHOLE
+from tests.programs import require
 from tests.report import NEEDS_LINUX, Collected, Report, only_on_reason
 from tests.template import Forked
 
@@ -24,7 +25,7 @@ def finished(monkeypatch, folder, *, skip):
     listening.pytest_runtest_logreport(skipped)
     listening.pytest_sessionfinish(session)
     said = []
-    listening.pytest_terminal_summary(SimpleNamespace(write_line=lambda line, red: said.append(line)))
+    listening.pytest_terminal_summary(SimpleNamespace(write_line=lambda line, **_: said.append(line)))
     return session.exitstatus, json.loads(report.path("sqlite").read_text())["exit_status"], said
 
 
@@ -38,6 +39,16 @@ def test_a_skip_about_another_database_is_none_of_it(monkeypatch, tmp_path):
     reason = only_on_reason(["postgres", "mysql"])
 
     assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [])
+
+
+def test_a_missing_program_skips_its_test_and_fails_only_the_whole_verification(monkeypatch, tmp_path):
+    with pytest.raises(pytest.skip.Exception) as skipped:
+        require("no-such-program", package="tools")
+    reason = str(skipped.value)
+    line = "1 skipped: needs no-such-program: install the Debian package tools"
+
+    assert finished(monkeypatch, tmp_path, skip=f"Skipped: {reason}") == (0, 0, [line])
+    assert f"rest part: {line}" in problems((FIRST, REST), full=False, left_out=4, skipped={reason: 1})
 
 
 @pytest.mark.parametrize(("platform", "status"), [("linux", 1), ("darwin", 0)])

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import base64
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
 from selenium import webdriver
 from selenium.common.exceptions import WebDriverException
 from selenium.webdriver.chrome.service import Service
@@ -18,6 +16,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
 from tests.processes import PATIENCE, wait_until
+from tests.programs import require
 
 SCREENSHOTS = Path(__file__).resolve().parents[2] / "build" / "screenshots"
 
@@ -42,8 +41,6 @@ const later = window.setTimeout;
 window.setTimeout = (call, wait, ...rest) =>
   ["tick", "overdue"].includes(call.name) ? window[call.name] = { call, wait } : later(call, wait, ...rest);
 """
-
-INSTALL = "The browser tests need Chromium and its driver: apt-get install chromium chromium-driver"
 
 
 class Browser:
@@ -178,9 +175,7 @@ class Browser:
 @contextmanager
 def chromium(profile: Path) -> Iterator[Browser]:
     """Start Chromium with a fresh profile, and end it."""
-    binary, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if binary is None or driver is None:
-        pytest.fail(INSTALL)
+    binary, driver = require("chromium"), require("chromedriver", package="chromium-driver")
     options = webdriver.ChromeOptions()
     options.binary_location = binary
     for flag in (*FLAGS, f"--user-data-dir={profile}", f"--window-size={WIDE},900"):

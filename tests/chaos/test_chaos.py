@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.databases import chosen
+from tests.programs import require
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -23,6 +24,9 @@ SEED = os.environ.get("BACKWAVE_CHAOS_SEED", "6")
 @pytest.mark.only_on("sqlite", "postgres")
 def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
     """G1 to G8: in a process of its own, with its own database, that it may break."""
+    if chosen() == "postgres":
+        require("pgbouncer")
+        require("pgrep", package="procps")
     command = [
         sys.executable,
         "-m",

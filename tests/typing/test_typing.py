@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs import require_module
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 JOBS = Path(__file__).with_name("jobs.py")
 
@@ -22,7 +24,7 @@ def lines_marked_wrong() -> set[int]:
 
 
 def run(module: str, *arguments: str) -> str:
-    pytest.importorskip(module, reason=f"{module} is not installed")
+    require_module(module)
     command = [sys.executable, "-m", module, *arguments, str(JOBS)]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900).stdout
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from tests.databases import parse_url
 from tests.ports import free_port
 from tests.postgres import UNPRIVILEGED, PostgresServer
 from tests.processes import Process
+from tests.programs import require
 
 
 @contextmanager
@@ -69,8 +69,7 @@ def pgbouncer(
     server: PostgresServer, folder: Path, *, ignored: str, mode: str = "transaction", size: int = 1
 ) -> Iterator[int]:
     """Run a PgBouncer with so many sessions before a server, and give its port."""
-    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
-    assert program, "This test needs PgBouncer: apt-get install pgbouncer"
+    program = require("pgbouncer")
     file, port = folder / "pgbouncer.ini", free_port()
     address = urlsplit(server.url("postgres"))
     file.write_text(PGBOUNCER.format(server=address, port=port, ignored=ignored, mode=mode, size=size))

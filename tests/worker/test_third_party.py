@@ -1,7 +1,6 @@
 """Packages that wrap every connection or cache every query, each in a project of its own."""
 
 import signal
-from importlib.util import find_spec
 
 import pytest
 from django.db import connection
@@ -10,6 +9,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.factories import ready
 from tests.processes import wait_until
+from tests.programs import require_module
 from tests.worker.project import FILES, Project, exit_code
 from tests.worker.support import wait_for_state
 
@@ -44,8 +44,7 @@ CACHEOPS = 'INSTALLED_APPS += ["cacheops"]\nCACHEOPS = {"*.*": {"ops": "all", "t
 
 
 def project_with(folder, package, settings):
-    if find_spec(package) is None:
-        pytest.skip(f"{package} is not installed")
+    require_module(package)
     project = Project(folder)
     project.write("config/settings.py", FILES["config/settings.py"] + settings)
     project.write("shop/jobs.py", JOBS)

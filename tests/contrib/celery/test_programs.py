@@ -1,6 +1,5 @@
 """Celery's own programs beside ours: beat, and the worker that drains the old broker."""
 
-import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ from tests.databases import child_environment
 from tests.ports import free_port
 from tests.postgres import PostgresServer
 from tests.processes import Process, wait_until
-from tests.report import NEEDS_REDIS
+from tests.programs import require, require_module
 from tests.worker.servers import alias_on, ask, environment
 
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.django_db(transaction=True)]
@@ -104,8 +103,9 @@ replaced.apply_async(task_id="old-replaced")
 """
 
 
-@pytest.mark.skipif(not shutil.which("redis-server"), reason=NEEDS_REDIS)
 def test_a_drain_from_redis_ends(tasks, tmp_path):
+    require("redis-server")
+    require_module("redis")
     from redis import Redis
 
     port = free_port()
