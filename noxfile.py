@@ -2,6 +2,7 @@
 
 A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests-3.12(django='5.2')"`.
 Older versions of Celery have a session each: `nox -s celery`.
+`nox -s prerelease` tries the newest pre-releases of Django and Celery, whose private parts the package uses.
 More arguments are for pytest: `nox -- tests/contract -x`.
 """
 

@@ -1,9 +1,10 @@
 """Which test belongs to which part, and on which databases it runs; `tests/run.py` runs the parts.
 
-first       `make test`: all tests that hold a guarantee, each feature's main quick ones, and the samples
-rest        `make test-rest`, and so `.ci/run`: all others, but for the next part
-extra       `make test-extra`, and so `.ci/run --full`: tests marked `extra` or `extra_on`
-processes   all tests that start processes, of whatever part; for finding unsteady ones
+first   `make test`: all tests that hold a guarantee, each feature's main quick ones, and the samples
+rest    `make test-rest`, and so `.ci/run`: all others, but for the next part
+extra   `make test-extra`, and so `.ci/run --full`: tests marked `extra` or `extra_on`
+
+Plain `pytest` runs the first part without its slow tests.
 
 A *repeat* is a run on a server of a test that SQLite runs too.
 The marks of a test decide all of it; pyproject.toml says what each one means.
@@ -17,11 +18,10 @@ import pytest
 
 TESTS = Path(__file__).resolve().parent
 
-FIRST, REST, EXTRA, PROCESSES = "first", "rest", "extra", "processes"
+FIRST, REST, EXTRA = "first", "rest", "extra"
 
 #: Each test is in exactly one of these.
-WHOLE = (FIRST, REST, EXTRA)
-PARTS = (*WHOLE, PROCESSES)
+PARTS = (FIRST, REST, EXTRA)
 
 
 def runs_on(item: pytest.Function, database: str) -> bool:
@@ -54,9 +54,10 @@ def part_of(item: pytest.Function, database: str) -> str:
     return REST if slow or marked("rest") else FIRST
 
 
-def belongs(item: pytest.Function, part: str, database: str) -> bool:
-    """Say whether a test is in a part."""
-    return bool(item.get_closest_marker("process")) if part == PROCESSES else part_of(item, database) == part
+def is_quick(item: pytest.Function, database: str) -> bool:
+    """Say whether plain `pytest` runs a test on a database."""
+    in_first_part = runs_on(item, database) and part_of(item, database) == FIRST
+    return in_first_part and not item.get_closest_marker("slow")
 
 
 def _databases(item: pytest.Function, mark: str) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests import report
-from tests.parts import FIRST, REST, WHOLE
+from tests.parts import FIRST, PARTS, REST
 from tests.programs import require
 from tests.report import NEEDS_LINUX, Collected, Report, only_on_reason
 from tests.template import Forked
@@ -72,7 +72,7 @@ def problems(parts, *, full, **counts):
     return set(report.problems("sqlite", dict.fromkeys(parts, run | {"extra": 2} | counts), full=full))
 
 
-@pytest.mark.parametrize(("parts", "full"), [(WHOLE, True), ((FIRST, REST), False)])
+@pytest.mark.parametrize(("parts", "full"), [(PARTS, True), ((FIRST, REST), False)])
 def test_a_test_that_is_in_no_part_is_a_problem(parts, full):
     more = problems(parts, full=full, left_out=5) ^ problems(parts, full=full, left_out=4)
 

@@ -64,7 +64,7 @@ jobs:
       # In a virtual environment, as users have it: on Windows its python.exe is only a launcher.
       - run: python -m venv .venv
       - run: ${{ matrix.python }} -m pip install --editable '.[test]'
-      - name: The tests of `make quick` on SQLite # Windows has no make.
+      - name: The core, the client and the fence on SQLite
         run: |
           shopt -s extglob
           ${{ matrix.python }} -m pytest -q -n 2 -m 'not slow' tests/core tests/checks tests/operations \

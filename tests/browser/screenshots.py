@@ -1,4 +1,7 @@
-"""`make screenshots`: photographs the example shop's admin into docs/pictures and build/screenshots."""
+"""Photographs the example shop's admin into docs/pictures and build/screenshots.
+
+python -m tests.browser.screenshots
+"""
 
 import shutil
 from pathlib import Path

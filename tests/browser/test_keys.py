@@ -12,7 +12,7 @@ from tests.browser.test_shop import log_in, open_in_admin, place, receipt, wait_
 from tests.example.running import RunningShop
 
 # Once is enough: the shop has a database of its own.
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 def run_again(browser: Browser) -> None:

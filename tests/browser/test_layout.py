@@ -7,7 +7,7 @@ import pytest
 from tests.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
 from tests.processes import wait_until
 
-pytestmark = [pytest.mark.extra, pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 def style(browser, css, name):

@@ -5,7 +5,7 @@ import pytest
 from tests.browser.test_schedules import shoot
 from tests.browser.test_shop import open_in_admin, place, receipt, wait_for_state
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 PAGE = "django_backwave/limit/gateway/change/"
 

@@ -7,7 +7,7 @@ from selenium.webdriver.common.actions.mouse_button import MouseButton
 from tests.browser.test_schedules import shoot
 from tests.browser.test_shop import open_in_admin, parcel, place, receipt, wait_for_state
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from selenium.webdriver.common.keys import Keys
 
 from tests.browser.test_shop import open_in_admin
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 def enter(browser, **fields):

@@ -5,7 +5,7 @@ import pytest
 from tests.browser import contrast
 from tests.browser.test_shop import open_in_admin
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 @pytest.mark.parametrize(

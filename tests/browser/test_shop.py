@@ -10,7 +10,7 @@ from tests.browser.chromium import NARROWEST, Browser
 from tests.example.running import RunningShop
 
 # Once is enough: the shop has a database of its own.
-pytestmark = [pytest.mark.extra, pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 ORDER, PACK, FAIL = ".choices .primary", "button[name=pack]", "button[name=fail]"
 NEWEST = ".card:first-of-type"

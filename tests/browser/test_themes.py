@@ -9,7 +9,7 @@ from selenium.webdriver.support.select import Select
 from tests.browser import contrast
 from tests.browser.test_shop import open_in_admin
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 FIELDS = ":is(.bw-job, .bw-typed) :is(input:not([type=checkbox]), select, textarea)"
 JOBS = "job/?state=dead-lettered&job=shop.themed"

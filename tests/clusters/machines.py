@@ -29,7 +29,7 @@ def program(name: str, package: str, *folders: str | Path) -> str:
     path = os.pathsep.join(map(str, folders or (os.environ["PATH"], "/usr/sbin")))
     if found := shutil.which(name, path=path):
         return found
-    raise RuntimeError(f"There is no {name} in {path}. Install {package}; see CONTRIBUTING.md.")
+    raise RuntimeError(f"There is no {name} in {path}. Install {package}.")
 
 
 @contextmanager
