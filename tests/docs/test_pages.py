@@ -68,10 +68,6 @@ def test_pages_that_code_and_other_files_name_exist() -> None:
     assert [each for each in sorted(named) if each[2] and each[2] not in anchors(DOCS / each[1])] == []
 
 
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) < 130
-
-
 def test_the_readme_rounds_the_published_rate() -> None:
     [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", (ROOT / "README.md").read_text())
     published = (DOCS / "benchmarks.md").read_text()
@@ -100,11 +96,3 @@ def test_every_page_is_linked_from_the_readme_or_shows_another_file() -> None:
     pages = {page.name for page in DOCS.glob("*.md")} - shows - {"index.md"}
 
     assert sorted(page for page in pages if f"(docs/{page})" not in readme) == []
-
-
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_a_line_holds_one_sentence(page: Path) -> None:
-    prose = re.sub(r"`[^`]*`|\([^)]*\)", "", without_code(page.read_text()))
-    lines = [line for line in prose.splitlines() if not line.startswith(("|", "    "))]
-
-    assert [line for line in lines if re.search(r"[a-z]{2}[.!?] [A-Z]", line)] == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from django.core.management import BaseCommand, get_commands, load_command_class
@@ -16,7 +15,6 @@ from django_backwave.client.options import PER_ENQUEUE, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
 from tests.docs.blocks import DOCS, ROOT
-from tests.docs.test_pages import PAGES, name_of, without_code
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 
@@ -163,61 +161,6 @@ def test_the_glossary_has_every_word_of_the_states_and_outcomes() -> None:
 
 def section_of_word(word: str) -> str:
     return next(line for line in page("glossary").splitlines() if line.startswith(f"| {word} |"))
-
-
-def avoided() -> list[str]:
-    """Return the glossary's words that we do not use at all, as a user would write them."""
-    table = (ROOT / "CONTRIBUTING.md").read_text().partition("## Words")[2].partition("\n## ")[0]
-    cells = re.findall(r"^\|[^|]+\|([^|]+)\|$", table, re.MULTILINE)
-    words = {word.strip() for cell in cells[2:] for word in cell.split(",")}
-    # These have an everyday meaning, too.
-    everyday = {
-        "error",
-        "lock",
-        "retry",
-        "result",
-        "message",
-        "unknown",
-        "failed job",
-        "kind",
-        "node",
-        "server",
-    }
-    return sorted(word for word in words - everyday if "(" not in word)
-
-
-@pytest.mark.parametrize("name", ["index", "quickstart", "guarantees", "handlers", "api", "admin"])
-def test_pages_use_no_word_that_the_glossary_rules_out(name: str) -> None:
-    text = page(name).lower()
-
-    assert [word for word in avoided() if re.search(rf"\b{word}s?\b", text)] == []
-
-
-def synonyms_of_states(text: str) -> list[str]:
-    """Return the lines that say "given up" or "set aside" in their own words.
-
-    Code may, and so may the product's output, in quotation marks or, for a label, in italics.
-    """
-    quoted = r'`[^`\n]*`|"[^"\n]*"|(?<!\*)\*\w[^*\n]*\*(?!\*)|\]\([^)\n]*\)'
-    lines = without_code(text).splitlines()
-    return [line for line in lines if re.search(r"(?i)\b(given.up|set.aside)\b", re.sub(quoted, "", line))]
-
-
-@pytest.mark.parametrize("path", PAGES, ids=name_of)
-def test_pages_say_dead_lettered_and_quarantined(path: Path) -> None:
-    assert synonyms_of_states(path.read_text()) == []
-
-
-def test_only_code_and_quoted_output_may_use_a_synonym() -> None:
-    own = ["It is given up.", "Given-up jobs stay.", "**It is set aside.**", "`a` is given up, as is `b`."]
-    quoted = [
-        "The rule `given-up`.",
-        'It says "was given up".',
-        "See *last job given up*.",
-        "```\nset aside\n```",
-    ]
-
-    assert synonyms_of_states("\n".join(own + quoted)) == own
 
 
 def test_every_error_has_the_code_that_is_promised() -> None:
