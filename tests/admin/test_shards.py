@@ -36,6 +36,7 @@ from tests.admin.conftest import staff, told
 from tests.admin.test_schedules import opened, save
 from tests.app.models import Entry
 from tests.factories import NOW, claimed, ready, report, row, send
+from tests.processes import PATIENCE
 from tests.shards.jobs import touch
 
 pytestmark = [
@@ -378,7 +379,8 @@ def broken(request, monkeypatch):
         if request.param == "silent":
             server.listen()
         values = connections.settings["other"] | {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}
-        values |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1], "OPTIONS": {"connect_timeout": 60}}
+        values |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1]}
+        values["OPTIONS"] = {"connect_timeout": 2 * int(PATIENCE)}
         stack.callback(connections.__setitem__, "other", connections["other"])
         stack.enter_context(pytest.MonkeyPatch.context()).setitem(connections.settings, "other", values)
         connections["other"] = connections.create_connection("other")
@@ -399,12 +401,12 @@ def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount,
     assert "database other" in overview
     assert f"{MAIN}job/{job.pk}/change/" in overview
     assert "may be there" in said[0]
-    assert time.monotonic() - began < 30
+    assert time.monotonic() - began < PATIENCE, "a page has waited for the connect_timeout"
 
 
 def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
     mount(SHARDS=["default", "other"])
-    both, passed = threading.Barrier(2, timeout=10), []
+    both, passed = threading.Barrier(2, timeout=PATIENCE), []
     monkeypatch.setattr(databases, "unless_silent", lambda alias: nullcontext(passed.append(both.wait())))
 
     superuser.get(MAIN)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from django_backwave.admin.common import filters
@@ -126,11 +128,16 @@ def test_a_common_tag_lists_the_newest_and_says_so(superuser, tagged, monkeypatc
     assert told(response) == ["Only the newest 1 jobs with this tag are shown."]
 
 
+def offers_tags(client):
+    """Look for the word, and not for its letters: the page has random tokens."""
+    sidebar = client.get(url("job", "changelist")).text.partition("changelist-filter")[2]
+    return re.search(r"\btags?\b", re.sub(r'(value|nonce)="[\w-]{20,}"', "", sidebar)) is not None
+
+
 def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged):
     """Else it could be guessed letter by letter."""
-    assert (
-        "tag" not in viewer.get(url("job", "changelist")).content.decode().partition("changelist-filter")[2]
-    )
+    assert not offers_tags(viewer)
     assert viewer.get(url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
     seer = staff("seer", "view_job", "view_payload")
+    assert offers_tags(seer)
     assert listed(seer, tag="vip") == [tagged[2], tagged[0]]

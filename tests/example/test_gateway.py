@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from tests.processes import PATIENCE
+
 SHOP = Path(__file__).resolve().parents[2] / "example_project"
 
 
@@ -87,11 +89,11 @@ def test_a_held_order_is_charged_at_once_and_answered_late(gateway: Any) -> None
     try:
         with ThreadPoolExecutor(1) as thread:
             answer = thread.submit(charge, gateway)
-            assert charged.wait(10)
+            assert charged.wait(PATIENCE)
             assert [call["charged"] for call in gateway.calls()] == [True]
             assert not answer.done()
             assert charge(gateway, attempt=2), "a repeat is answered at once"
             gateway.hold()
-            assert answer.result(10)
+            assert answer.result(PATIENCE)
     finally:
         gateway._wait_while_held = original

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import pytest
 from django.contrib.auth.models import Permission
@@ -21,7 +22,7 @@ from django_backwave.core.outcome import InDoubt, Succeeded
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
-from django_backwave.models import Attempt, Job
+from django_backwave.models import Attempt, Job, Lease
 from django_backwave.store import atomic
 from django_backwave.store.atomic import GAP, CompletionState, DatabaseBusy, LeaseGone, completing
 from django_backwave.store.database import clock
@@ -407,9 +408,14 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
 @pytest.mark.only_on("sqlite")
 def test_a_lease_that_ran_out_within_is_still_ours():
     """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
-    job = claimed(now=None, lease=1.0)
+    job = claimed(now=None)
 
-    complete(job, lambda: time.sleep(1.1), now=None)
+    def outlast_the_lease():
+        time.sleep(0.01)  # SQLite's clock counts milliseconds
+        Lease.objects.filter(pk=job.job_id).update(lease_expires_at=datetime.now(UTC))
+        time.sleep(0.01)
+
+    complete(job, outlast_the_lease, now=None)
 
     assert row(job).job_state is JobState.SUCCEEDED
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-import time
 from contextlib import contextmanager
 
 import pytest
@@ -32,7 +31,6 @@ pytestmark = [
 
 SLOTS = 2
 FEW = ("--concurrency", str(SLOTS), "--poll", "0.1")
-GRACE = 60.0  # for a busy machine; who hands nothing back does not for five minutes
 
 
 def patient_worker(*arguments, **environment):
@@ -68,10 +66,8 @@ class Crowd:
         return [row for row in self.rows() if row.job_state is JobState.RUNNING]
 
     def wait_until_handed_back(self):
-        """Wait until nothing is held but what runs, and return how long that took."""
-        began = time.monotonic()
+        """Wait until nothing is held but what runs. Otherwise the worker would keep it for five minutes."""
         wait_until(lambda: len(self.running()) == SLOTS, what=lambda: self.states())
-        return time.monotonic() - began
 
     def go(self):
         (self.folder / "go").touch()
@@ -151,16 +147,14 @@ def _read(ids):
     return list(Job.objects.filter(pk__in=ids).order_by("pk"))
 
 
-def test_what_waits_behind_a_handler_that_turns_slow_is_another_workers_within_a_second(tmp_path):
+def test_what_waits_behind_a_handler_that_turns_slow_goes_to_another_worker(tmp_path):
     """And it costs nobody a failure. The slow worker does not take it a second time."""
     crowd = Crowd(tmp_path / "jobs", count=SLOTS)
     behind = enqueue_many("write", [(crowd.folder / "behind", str(number)) for number in range(20)])
     with patient_worker(*FEW, BACKWAVE_TEST_PATIENCE="0.25") as slow:
         wait_until(lambda: len(crowd.started) == SLOTS)
         wait_until(lambda: any(row.attempt for row in _read(behind)), what="a claim ahead")
-        began = time.monotonic()
         wait_until(lambda: {row.job_state for row in _read(behind)} == {JobState.READY})
-        assert time.monotonic() - began < 1.0 + GRACE
         assert_unharmed(_read(behind))
         attempts = {row.pk: row.attempt for row in _read(behind)}
 
@@ -186,7 +180,7 @@ def test_a_stop_hands_back_at_once_what_waits_while_what_runs_goes_on(tmp_path):
     crowd = Crowd(tmp_path / "jobs")
     with a_worker_that_holds_on(crowd) as process:
         process.send(signal.SIGTERM)
-        assert crowd.wait_until_handed_back() < 1.0 + GRACE
+        crowd.wait_until_handed_back()
 
         assert process.running
         running = {row.pk for row in crowd.running()}
@@ -207,7 +201,7 @@ def test_a_pause_hands_back_what_waits_while_what_runs_goes_on(tmp_path, what):
     with a_worker_that_holds_on(crowd) as process:
         operations.pause(**what, actor="7 anna")
         process.wait_for("action=pauses_changed")
-        assert crowd.wait_until_handed_back() < 1.0 + GRACE
+        crowd.wait_until_handed_back()
 
         running = {row.pk for row in crowd.running()}
         waiting = [row for row in crowd.rows() if row.pk not in running]

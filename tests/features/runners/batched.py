@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 from django_backwave import Snooze, job
 from django_backwave.core.driver import driver, prefetch
@@ -24,6 +25,7 @@ slots.RESERVE_ONE_IN = 1
 batches.WITHIN = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 
 _send, _take, _submit = WatchingExecution.send, permits.take, slots.Slots.submit
+_may_follow = batches._may_follow
 
 
 def _noted_send(self, runner, followers):
@@ -42,7 +44,13 @@ def _take_and_die(descriptor):
     os._exit(4)
 
 
+def _may_follow_whatever_its_lease(first, runner, other):
+    """A heartbeat during a claim leaves the newer jobs with the earlier lease end, which splits a batch."""
+    return _may_follow(SimpleNamespace(switch=SimpleNamespace(lease_ends=0.0)), runner, other)
+
+
 WatchingExecution.send, slots.Slots.submit = _noted_send, _noted_submit
+batches._may_follow = _may_follow_whatever_its_lease
 
 
 @job(process=True, takes_context=True)

@@ -7,6 +7,7 @@ import socket
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,8 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import StopReason
-from django_backwave.features.runners import messages, runner, shared
+from django_backwave.features.runners import batches, messages, runner, shared
+from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.testing import run_jobs
 from django_backwave.worker import clock
 from tests.factories import claimed
@@ -113,3 +115,12 @@ def test_run_jobs_runs_the_handler_in_the_tests_process():
     own_pid.enqueue()
 
     assert [run.result.output for run in run_jobs()] == [os.getpid()]
+
+
+@pytest.mark.parametrize(("lease_ends", "may_follow"), [(59.0, False), (60.0, True), (61.0, True)])
+def test_no_job_joins_a_batch_whose_first_lease_outlasts_its_own(lease_ends, may_follow):
+    def attempt(lease_ends):
+        switch = StopSwitch(lease_ends=lease_ends, clock=lambda: 0.0)
+        return Mock(WatchingExecution, switch=switch, can_batch=True, forks=True, job=Mock(payload="{}"))
+
+    assert batches._may_follow(attempt(60.0), Mock(), attempt(lease_ends)) is may_follow
