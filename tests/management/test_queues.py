@@ -1,6 +1,7 @@
 """Queues on the command line, and the status of very full ones."""
 
 import json
+import os
 from contextlib import suppress
 from datetime import UTC, datetime
 from io import StringIO
@@ -63,7 +64,9 @@ def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warning
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_a_worker_reads_queues_as_they_are_typed():
-    jobs = [enqueue("collector", queue=queue) for queue in ("mail", "default", "eu,us", "parcels")]
+    jobs = [
+        enqueue("write", os.devnull, "", queue=queue) for queue in ("mail", "default", "eu,us", "parcels")
+    ]
 
     process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "eu,us", "--queue", "Parcels")
 
@@ -76,13 +79,13 @@ def test_a_worker_reads_queues_as_they_are_typed():
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
-    before = enqueue("collector", queue="reports")
+    before = enqueue("write", os.devnull, "", queue="reports")
     assert run_worker("--drain", "--exclude-queue", "reports").code == 0
 
     with worker("--exclude-queue", "reports"):
         wait_until(Worker.objects.exists)
-        notified = enqueue("collector", queue="reports")
-        wait_for_state(enqueue("collector", queue="brand-new"), JobState.SUCCEEDED)
+        notified = enqueue("write", os.devnull, "", queue="reports")
+        wait_for_state(enqueue("write", os.devnull, "", queue="brand-new"), JobState.SUCCEEDED)
         status = printed("backwave_status")
 
     assert (read(before).attempt, read(notified).attempt) == (0, 0)
