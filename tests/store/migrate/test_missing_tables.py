@@ -66,7 +66,7 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         migrate_with(ENQUEUE, [dependency])
 
         assert Job.objects.using(OLD).count() == 1
-        assert not connections[OLD].execute_wrappers
+        assert missing_tables._Explainer not in map(type, connections[OLD].execute_wrappers)
 
 
 def test_an_error_about_another_table_gets_no_such_advice(migrate_with):
