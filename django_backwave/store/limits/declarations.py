@@ -40,8 +40,9 @@ def declare(
         at = clock.read(using, now)
         for row in changed:
             row.spent_at = at
-            if row.key in declared and (row.key not in stored or stored[row.key].jobs == []):
-                _inherit(row.key, declared[row.key].was, using)
+            former_names = declared[row.key].was if row.key in declared else ()
+            if former_names and (row.key not in stored or stored[row.key].jobs == []):
+                _inherit(row.key, former_names, using)
         upsert(Limit, changed, _DECLARED, using=using)
         for row in changed:
             _warn_if_left(stored.get(row.key), row, declared)
