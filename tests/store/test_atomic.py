@@ -406,6 +406,14 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
 
 
 @pytest.mark.only_on("sqlite")
+def test_an_atomic_step_does_not_begin_under_another_workers_lease():
+    step = atomic.stepping(claimed(now=None), lambda _: True, worker=STRANGER, using="default", waits=bool)
+
+    with pytest.raises(LeaseGone), step:
+        pytest.fail("The step has begun.")
+
+
+@pytest.mark.only_on("sqlite")
 def test_a_lease_that_ran_out_within_is_still_ours():
     """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
     job = claimed(now=None)
@@ -502,10 +510,17 @@ def _commit():
     transaction.commit()
 
 
+def _query_after_closing():
+    connection.close()
+    Entry.objects.count()
+
+
 MISUSES = {
     "set_rollback": (lambda: transaction.set_rollback(True), NotAtomic, "marked to be rolled back"),
     "an error caught within": (_caught_without_a_block, NotAtomic, "marked to be rolled back"),
     "a closed connection": (lambda: connection.close(), NotAtomic, "closed the connection"),
+    "a query after a close": (_query_after_closing, NotAtomic, "closed the connection"),
+    "a block left open": (lambda: transaction.atomic().__enter__(), NotAtomic, "atomic() block open"),
     "a durable block": (_durable, RuntimeError, "durable"),
     "a commit": (_commit, transaction.TransactionManagementError, "forbidden"),
     "SQL that is wrong": (lambda: connection.cursor().execute("SELEC"), DatabaseError, ""),

@@ -5,10 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 from functools import partial
 from io import StringIO
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.actions import RequeueResult
@@ -285,6 +286,13 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
         finally:
             cursor.execute(bound.format(0))
     assert resolved(given) is Resolution.APPLIED
+
+
+def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
+    monkeypatch.setattr(prepared, "_settle", Mock(side_effect=OperationalError("the server has gone away")))
+
+    with pytest.raises(OperationalError, match="gone away"):
+        resolved(command())
 
 
 def test_the_patience_of_the_connection_is_as_before():

@@ -69,6 +69,17 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         assert missing_tables._Explainer not in map(type, connections[OLD].execute_wrappers)
 
 
+def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
+    missing_tables.explain(migrated="other")
+    try:
+        with pytest.raises(DatabaseError) as raised, connections["default"].cursor() as cursor:
+            cursor.execute("SELECT 1 FROM django_backwave_missing")
+    finally:
+        missing_tables.stop_explaining(migrated="other")
+
+    assert "manage.py migrate django_backwave --database default" in printed(raised)
+
+
 def test_an_error_about_another_table_gets_no_such_advice(migrate_with):
     with database_at("zero"), pytest.raises(DatabaseError) as raised:
         migrate_with('editor.execute("DELETE FROM shop_order")')

@@ -1,0 +1,191 @@
+"""Errors at the edges of an attempt and of the worker's threads, which real workers seldom meet."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+from django.db import OperationalError, connection
+
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.compat import task_started
+from django_backwave.core.outcome import Failed, InDoubt
+from django_backwave.core.protocol import StopReason, Verdict
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import NotOnce
+from django_backwave.models import Job
+from django_backwave.worker import heartbeat, poller
+from django_backwave.worker.processes import dead_workers
+from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.state import Handler, Host
+from tests.app.models import Entry
+from tests.factories import STRANGER, WORKER, claimed, row, send
+from tests.processes import PATIENCE
+from tests.store.races import together
+from tests.worker.support import idle_worker
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+
+OUTAGE = OperationalError("the server has gone away")
+
+
+@pytest.fixture
+def execution_of(monkeypatch):
+    """Return a function that claims a job for a handler, and returns its attempt, not yet started."""
+
+    def make(handler):
+        job = claimed(now=None, payload='{"args":[],"kwargs":{}}')
+        task = BackWaveTask.unchecked(func=handler, job_name=job.name, takes_context=True)
+        monkeypatch.setattr(registry, "resolve", {job.name: task}.get)
+        switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
+        return Execution(job, Handler.of(job.name), Host(WORKER, "default"), switch, 0.0)
+
+    return make
+
+
+class TestAtomicBlock:
+    def test_a_lost_lease_rolls_it_back_and_stops_the_handler(self, execution_of):
+        reached = []
+
+        def handler(context):
+            with context.atomic():
+                Entry.objects.create(key="charged")
+            reached.append("after the block")
+
+        execution = execution_of(handler)
+        Job.objects.update(worker=STRANGER)
+
+        report = execution.run()
+
+        assert (reached, Entry.objects.count()) == ([], 0)
+        assert execution.switch.reason is StopReason.LEASE_LOST
+        assert send(report, now=None) == [Verdict.STALE]
+
+    def test_a_handler_that_swallows_a_failed_commit_has_not_succeeded(self, execution_of, monkeypatch):
+        def handler(context):
+            with monkeypatch.context() as patch, suppress(OperationalError):
+                patch.setattr(connection, "commit", Mock(side_effect=OperationalError("the reply is lost")))
+                with context.atomic():
+                    Entry.objects.create(key="charged")
+            return "all is well"
+
+        execution = execution_of(handler)
+
+        report = execution.run()
+
+        assert isinstance(report.outcome, InDoubt)
+        send(report, now=None)
+        assert (row(execution.job).job_state, Entry.objects.count()) == (JobState.READY, 0)
+
+    def test_no_mark_can_follow_it(self, execution_of):
+        refusals = []
+
+        def handler(context):
+            with context.atomic():
+                pass
+            try:
+                with context.once("mail"):
+                    pass
+            except NotOnce as error:
+                refusals.append(str(error))
+
+        execution_of(handler).run()
+
+        [refusal] = refusals
+        assert "the job is completed already" in refusal
+
+    def test_a_coroutine_is_told_that_it_cannot_have_one(self, execution_of):
+        async def handler(context):
+            with context.atomic():
+                pass
+
+        outcome = asyncio.run(execution_of(handler).arun()).outcome
+
+        assert "is a coroutine function, which no transaction can span" in outcome.error.message
+
+
+def test_an_exception_whose_attributes_raise_is_a_failure_and_ends_no_thread(execution_of):
+    class Opaque(Exception):
+        @property
+        def __cause__(self):
+            raise RuntimeError("not for you")
+
+    def handler(context):
+        raise Opaque("declined")
+
+    outcome = None
+    with suppress(RuntimeError):  # pytest itself could not report an exception that is chained to it
+        outcome = execution_of(handler).run().outcome
+
+    assert isinstance(outcome, Failed)
+    assert outcome.error.traceback == "<formatting the traceback raised RuntimeError>"
+
+
+class TestReporter:
+    @pytest.mark.parametrize("error", [OUTAGE, SystemExit(1)], ids=["outage", "exit"])
+    def test_it_goes_on_after_an_item_that_raises(self, caplog, error):
+        reporter, following = Reporter(), Mock()
+        reporter.start()
+
+        reporter.put(Mock(side_effect=error))
+        reporter.put(following)
+        reporter.stop(PATIENCE)
+
+        assert following.called
+        assert "action=notify_failed" in caplog.text
+
+    def test_it_warns_when_an_outage_costs_a_receiver_its_signal(self, execution_of, caplog):
+        def receiver(**_):
+            raise OUTAGE
+
+        reporter, execution = Reporter(), execution_of(lambda context: None)
+        execution.run()
+        reporter.start()
+        task_started.connect(receiver)
+        try:
+            reporter.began(execution)
+            reporter.stop(PATIENCE)
+        finally:
+            task_started.disconnect(receiver)
+
+        assert "action=notify_failed error=OperationalError: a signal is lost" in caplog.text
+
+
+def test_a_drain_that_cannot_be_checked_does_not_count_as_complete(monkeypatch, caplog):
+    monkeypatch.setattr(poller, "left_undone", Mock(side_effect=OUTAGE))
+    with idle_worker(drain=True) as worker:
+        reporter = worker._runtime.reporter
+        reporter.start()
+        worker._poller._check_drain()
+        reporter.stop(PATIENCE)
+
+    assert not worker._poller.left_nothing
+    assert "action=drain_incomplete error=OperationalError" in caplog.text
+
+
+def test_a_worker_that_cannot_delete_its_row_only_warns(monkeypatch, caplog):
+    monkeypatch.setattr(heartbeat, "withdraw", Mock(side_effect=OUTAGE))
+    with idle_worker() as worker:
+        worker._runtime.exited.set()
+
+        together(worker._heartbeat.run)  # in a thread, because it replaces its connection
+
+    assert "action=withdraw_failed error=OperationalError" in caplog.text
+
+
+def test_a_supervisor_takes_a_workers_leases_for_lost_only_if_the_database_says_so(monkeypatch):
+    claimed(now=None)
+    supervised = dead_workers.DeadWorkers(using="default", lease=60.0, jitter=float)
+
+    def ask():
+        assert not supervised.is_lost(WORKER)
+        assert supervised.is_lost(STRANGER)
+        monkeypatch.setattr(dead_workers, "holds_unknown", Mock(side_effect=OUTAGE))
+        assert not supervised.is_lost(STRANGER)
+
+    together(ask)  # in a thread, because it replaces its connection
