@@ -25,8 +25,8 @@ def _logs_are_on(settings):
     settings.BACKWAVE = {**getattr(settings, "BACKWAVE", {}), "LOGS": "all"}
 
 
-def worker(logs="all", **environment):
-    return processes.worker("--poll", "0.05", BACKWAVE_TEST_LOGS=logs, **SETTINGS, **environment)
+def worker(logs="all", *, arguments=(), **environment):
+    return processes.worker("--poll", "0.05", *arguments, BACKWAVE_TEST_LOGS=logs, **SETTINGS, **environment)
 
 
 def drain(**environment):
@@ -154,7 +154,7 @@ def test_a_locked_table_of_logs_delays_no_heartbeat_and_no_outcome_and_loses_not
     try:
         other.set_autocommit(False)
         other.cursor().execute(f"LOCK TABLE {Log._meta.db_table} IN EXCLUSIVE MODE")
-        with worker() as process:
+        with worker(arguments=("--lease", "20")) as process:  # a statement gives up after half a lease
             process.wait_for("action=logs_failed lost=0")
             wait_for_renewal(row(result))
             (tmp_path / "go").touch()
