@@ -84,7 +84,7 @@ def _scene(replay):
         object.__setattr__(task, name, value)
 
 
-@pytest.fixture(params=[False, True], ids=["straight", "replayed"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.rest)], ids=["straight", "replayed"])
 def scene(request, db, clock):
     yield from _scene(request.param)
 
