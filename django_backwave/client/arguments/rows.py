@@ -149,6 +149,31 @@ def owner_of(row: Model) -> str:
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
+def write_alias_of(row: Model) -> str | None:
+    """Return the database to which the routers write an instance, or None if they don't say which it is."""
+    own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
+    if for_writes is None:  # any other database could be a replica
+        return own if own == DEFAULT_DB_ALIAS else None
+    if own == for_writes:
+        return own
+    try:
+        for_reads = _ask_routers("db_for_read", row)
+    except Exception:
+        # A router may probe its replicas. An enqueue reads no row, so their outage must not fail it.
+        return None
+    # Routers that read from the primary or its mirror don't account for the row's database. The caller may
+    # have taken the row from another tenant, with ``using()``.
+    is_unexplained = for_reads is not None and has_the_rows_of(for_reads, for_writes)
+    involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
+    return None if is_unexplained or involves_shard else for_writes
+
+
+def _ask_routers(method: str, row: Model) -> str | None:
+    """Return the first router's answer. Django's own lookup would fall back on the instance's database."""
+    methods = (getattr(each, method) for each in router.routers if hasattr(each, method))
+    return next(filter(None, (ask(row.__class__, instance=row) for ask in methods)), None)
+
+
 def spelled_key(row: Model) -> Any:
     """Return an instance's primary key for a job's key or lane: a custom field's own class as its text.
 

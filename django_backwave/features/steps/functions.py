@@ -1,7 +1,9 @@
 """Runs the functions of steps, and decides whether an error is retried or is the step's failure."""
 
 import inspect
+import os
 import re
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
@@ -35,7 +37,7 @@ from django_backwave.features.steps.caught import last_failure, report_caught_st
 from django_backwave.features.steps.course import Course, Ending, note, with_result
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database.errors import is_outage, reads_old_snapshot
-from django_backwave.worker.running import outcomes
+from django_backwave.worker.running import exits, outcomes
 from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.writes import Run, is_write
 
@@ -109,7 +111,8 @@ class Functions:
 
         self._around = marks.other_transactions
         try:
-            done = marks.write_with(work) if atomic else work()
+            with self._recording_deletions_at_shutdown(step):
+                done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
             # This may recur in each attempt, so it must count as a failure.
@@ -128,9 +131,26 @@ class Functions:
             return self._failed(step, error, most)
         return done if atomic else marks.write(done)
 
+    @contextmanager
+    def _recording_deletions_at_shutdown(self, step: StepRecord) -> Iterator[None]:
+        """If a shutdown stops the step, record which arguments' rows it has deleted, so the job can go on."""
+        try:
+            yield
+        except (Stopped, CancelledError):
+            if self._attempt.switch.reason is StopReason.SHUTDOWN:
+                with suppress(DatabaseError, InterfaceError, LeaseGone):
+                    if self._marks.deleted.look() and self._marks.commits_at_once:
+                        self._marks.write(step, advances=False)
+            raise
+
     def _called(self, function: Callable[[], Any]) -> Any:
+        pid = os.getpid()
         try:
             return function()
+        except SystemExit as error:
+            if os.getpid() != pid or not exits.counts_as_return(error, self._attempt.switch):
+                raise
+            return None
         except RuntimeError as error:
             if self._course.coroutine is None or not _NO_LOOP.search(str(error)):
                 raise
@@ -149,7 +169,12 @@ class Functions:
             )
 
         async def wait() -> Any:
-            return await value
+            try:
+                return await value
+            except SystemExit as error:
+                if not exits.counts_as_return(error, self._attempt.switch):
+                    raise
+                return None
 
         return async_to_sync(wait)()
 
