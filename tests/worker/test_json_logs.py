@@ -1,19 +1,18 @@
 """The manual's `LOGGING` for JSON, in a real worker."""
 
 import json
-from importlib.util import find_spec
 
 import pytest
 
 from tests.docs.blocks import DOCS, blocks
 from tests.factories import ready
+from tests.programs import require_module
 from tests.worker.project import FILES, Project
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.django_db(transaction=True),
     pytest.mark.not_on("postgres", "mysql"),
-    pytest.mark.skipif(find_spec("pythonjsonlogger") is None, reason="python-json-logger is not installed"),
 ]
 
 JOBS = """
@@ -28,6 +27,7 @@ def pay(works):
 
 
 def test_each_line_has_its_action_and_an_attempt_has_its_facts(tmp_path):
+    require_module("pythonjsonlogger")
     [logging] = (each.code for each in blocks(DOCS / "problems.md") if "JsonFormatter" in each.code)
     project = Project(tmp_path)
     project.write("config/settings.py", f"{FILES['config/settings.py']}\nDEBUG = False\n{logging}")
