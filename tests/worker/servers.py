@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from tests.databases import parse_url
 from tests.ports import free_port
 from tests.postgres import UNPRIVILEGED, PostgresServer
 from tests.processes import Process
+from tests.programs import require
 
 
 @contextmanager
@@ -79,8 +79,7 @@ def pgbouncer(
 
     ``wait``: seconds after which it gives up a query that has got no session.
     """
-    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
-    assert program, "This test needs PgBouncer: apt-get install pgbouncer"
+    program = require("pgbouncer")
     file, port = folder / "pgbouncer.ini", free_port()
     address = urlsplit(server.url("postgres"))
     file.write_text(

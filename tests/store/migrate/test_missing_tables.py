@@ -68,7 +68,18 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         migrate_with(ENQUEUE, [dependency])
 
         assert Job.objects.using(OLD).count() == 1
-        assert not connections[OLD].execute_wrappers
+        assert missing_tables._Explainer not in map(type, connections[OLD].execute_wrappers)
+
+
+def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
+    missing_tables.explain(migrated="other")
+    try:
+        with pytest.raises(DatabaseError) as raised, connections["default"].cursor() as cursor:
+            cursor.execute("SELECT 1 FROM django_backwave_missing")
+    finally:
+        missing_tables.stop_explaining(migrated="other")
+
+    assert "manage.py migrate django_backwave --database default" in printed(raised)
 
 
 @pytest.mark.parametrize("start", ["zero", "0031_enqueue_permission"])
