@@ -31,8 +31,9 @@ def main() -> None:
 
     from django.core.management import execute_from_command_line
 
-    from tests import template
+    from tests import measuring, template
 
+    measuring.save_when_asked()
     while sys.argv[1:] in ([template.BASE], [template.TEMPLATE]):
         template.be_forked()
     gc.freeze()

@@ -30,6 +30,7 @@ from django.conf import settings
 from django.core.checks.registry import registry
 
 import django_backwave
+from tests import measuring
 from tests.databases import chosen
 
 MANAGE = Path(__file__).with_name("manage.py")
@@ -177,6 +178,7 @@ def be_forked() -> None:
         modules = (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker")
     for module in modules:
         import_module(module)
+    measuring.save()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a keeper ended
     while True:
