@@ -1,7 +1,6 @@
 """A real Prometheus scrapes the view twice over, and answers the dashboard's queries and the alerts."""
 
 import json
-import shutil
 import subprocess
 from contextlib import suppress
 from urllib.parse import urlencode
@@ -17,6 +16,7 @@ from tests.monitoring.support import TOKEN, counted, dead
 from tests.monitoring.why.support import serve
 from tests.ports import free_port
 from tests.processes import wait_until
+from tests.programs import require
 from tests.store.limits.handlers import single
 from tests.store.limits.support import many, start
 
@@ -29,7 +29,7 @@ pytestmark = [
 
 @pytest.fixture
 def ask(live_server, tmp_path, clock):
-    assert shutil.which("prometheus"), "This test needs Prometheus: apt-get install prometheus"
+    require("prometheus")
     targets = [{"targets": [live_server.url.removeprefix("http://")], "labels": {"pod": pod}} for pod in "ab"]
     scraping = {
         "job_name": "shop",
