@@ -9,8 +9,11 @@ TAG = "celery"
 #: The name of the job that sends the task of an entry of ``beat_schedule``.
 BEAT_JOB = "backwave.celery_beat"
 
-#: The header of such a task, and the key of its job's tag, that hold the id of the job that sent it.
-SENDER_HEADER, SENDER_TAG = "backwave_sent_by", "celery-beat"
+#: The option with which such a task is sent, and the key of its job's tag. Both hold the sending job's id.
+SENDER_OPTION, SENDER_TAG = "backwave_sender", "celery-beat"
+
+#: The header that passes that id on to the task's retries, as "SENDER_ID/TASK_ID".
+SENDER_HEADER = "backwave_sent_by"
 
 #: The error class of an attempt that ended with ``retry()``. Workers of 0.3.0 count retries by it, so the
 #: class of the task's own exception is stored in the message: "[path] text".

@@ -10,7 +10,7 @@ from django_backwave.client.builtin import builtin
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH
-from django_backwave.core.celery import BEAT_JOB, SENDER_HEADER
+from django_backwave.core.celery import BEAT_JOB, SENDER_OPTION
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.declared import schedule
 
@@ -30,9 +30,9 @@ def send(context: JobContext, name: str) -> None:
     """Send the task of an entry. Each occurrence gets one, because this job is atomic."""
     scheduler = _scheduler()
     entry = scheduler.schedule[name]
-    # By this header the schedule finds its task, and can show how that has ended.
-    headers = {**(entry.options.get("headers") or {}), SENDER_HEADER: str(context.job_id)}
-    entry.options = {**entry.options, "headers": headers}
+    # By this the schedule finds its task, and can show how that has ended.
+    # The option "headers" would collide with the headers of the task's route or class.
+    entry.options = {**entry.options, SENDER_OPTION: str(context.job_id)}
     scheduler.apply_async(entry, advance=False)
 
 

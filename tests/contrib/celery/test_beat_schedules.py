@@ -4,6 +4,9 @@ import re
 from importlib import import_module
 
 import pytest
+from celery import Task
+from celery.app.task import Context
+from celery.beat import Scheduler
 
 from django_backwave import schedules
 from django_backwave.client import registry
@@ -94,3 +97,46 @@ def test_the_entrys_own_headers_are_sent_and_the_sender_makes_no_other_work(run_
     assert (message.headers["colour"], message.headers["celery_beat_task"]) == ("red", True)
     assert SENDER_HEADER not in headers
     assert message.repeats(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
+
+
+@pytest.fixture
+def older_beat(monkeypatch):
+    """Send entries as Celery 5.5 does, which passes no headers of its own."""
+
+    def apply_async(self, entry, advance):
+        self.app.tasks[entry.task].apply_async(entry.args, entry.kwargs, **entry.options)
+
+    monkeypatch.setattr(Scheduler, "apply_async", apply_async)
+
+
+@pytest.mark.usefixtures("older_beat")
+def test_the_headers_of_a_route_are_sent(run_entry, tasks, monkeypatch):
+    router = tasks.app.amqp.router
+    monkeypatch.setattr(router, "routes", [lambda *args, **kwargs: {"headers": {"tenant": "acme"}}])
+
+    run_entry("add", 1, 2)
+
+    assert Message.of_row(Job.objects.get(name="add")).headers["tenant"] == "acme"
+
+
+@pytest.mark.usefixtures("older_beat")
+def test_a_task_class_can_pass_headers_of_its_own(run_entry, tasks, monkeypatch, operator):
+    def apply_async(self, *args, **options):
+        return Task.apply_async(self, *args, headers={"tenant": "acme"}, **options)
+
+    monkeypatch.setattr(type(tasks.app.tasks["add"]), "apply_async", apply_async)
+
+    run_entry("add", 1, 2)
+
+    assert badges(operator) == ["on time", "succeeded"]
+
+
+def test_a_child_with_the_headers_of_the_task_does_not_hide_its_failure(run_entry, tasks, operator):
+    run_entry("fail")
+    request = Message.of_row(Job.objects.get(name="fail")).request()
+
+    tasks.add.apply_async((1, 2), headers=Context(request.request_dict).headers)
+    run_jobs()
+
+    assert SENDER_HEADER in Message.of_row(Job.objects.get(name="add")).headers
+    assert badges(operator) == ["last job is a dead letter", "dead-lettered"]
