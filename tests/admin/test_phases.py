@@ -153,3 +153,23 @@ def test_cancel_all_takes_only_the_jobs_of_the_tab(superuser, jobs, phase):
     superuser.post(address)
 
     assert set(Job.objects.filter(state=JobState.CANCELLED)) == jobs[phase]
+
+
+def test_the_tabs_offer_a_projects_own_state_filter_only_stored_states(viewer, jobs, monkeypatch):
+    states = {state.label: state.value for state in JobState}
+
+    class OwnState(admin.SimpleListFilter):
+        title = parameter_name = "state"
+
+        def lookups(self, request, model_admin):
+            return [(label, label) for label in states]
+
+        def queryset(self, request, queryset):
+            return queryset.filter(state=states[self.value()]) if self.value() else queryset
+
+    monkeypatch.setattr(JobAdmin, "list_filter", (OwnState,))
+
+    counts = dict(re.findall(r'href="\?state=([\w-]+)"><strong>(\d+)', viewer.get(JOBS).text))
+
+    assert counts == dict.fromkeys(states, "0") | {"ready": "9"}
+    assert len(shown(viewer, state="ready")) == 9

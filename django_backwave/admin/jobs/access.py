@@ -10,6 +10,7 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 
 from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.filters import StateFilter
 from django_backwave.admin.later import later
 from django_backwave.models import Job
 
@@ -43,6 +44,10 @@ class JobAccess(ReadOnlyAdmin):
             visible=self.get_queryset(request),
             site=self.admin_site.name,
         )
+
+    def filters_by_phase(self, request: HttpRequest) -> bool:
+        """Whether the list takes a phase as ``state``. A project's own filter may not, or mean another."""
+        return StateFilter in self.get_list_filter(request)
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         """Whether the user may cancel."""

@@ -23,21 +23,23 @@ class StateCount(NamedTuple):
     is_shown: bool
 
 
-def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None) -> list[StateCount]:
+def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
     """Count all jobs, or those that a user is ``limited_to``. Filters don't count, so the links drop them."""
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
         StateCount(
             label=str(label), number=str(number), url=f"?state={value}", is_shown=chosen == {"state": value}
         )
-        for value, label, number in _count_tabs(limited_to, using=jobs_database())
+        for value, label, number in _count_tabs(limited_to, by_phase=by_phase, using=jobs_database())
     ]
 
 
-def _count_tabs(limited_to: QuerySet[Job] | None, *, using: str) -> Iterator[tuple[str, Any, Number]]:
-    """Yield each tab's value of ``state``, its label and its count. Ready jobs have a tab per phase."""
+def _count_tabs(
+    limited_to: QuerySet[Job] | None, *, by_phase: bool, using: str
+) -> Iterator[tuple[str, Any, Number]]:
+    """Yield each tab's value of ``state``, its label and its count. ``by_phase`` divides the ready jobs."""
     for state, label in STATE_LABELS.items():
-        if state is JobState.READY:
+        if state is JobState.READY and by_phase:
             for phase, number in phases.count_phases(limited_to, using=using).items():
                 yield phase.value, PHASE_LABELS[phase], number
         else:

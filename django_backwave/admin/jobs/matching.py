@@ -268,8 +268,8 @@ def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _
             return None
         if (value := spec.value()) is not None:
             where, values[name] = where & spec.condition(value), value
-    if values.get("state") in PHASES and StateFilter not in model_admin.get_list_filter(request):
-        return None  # a project's own filter may mean something else by "retrying"
+    if values.get("state") in PHASES and not model_admin.filters_by_phase(request):
+        return None
     words = [(KNOWN[name][1], _in_words(name, value)) for name, value in values.items()]
     return _Chosen(where, STATES.get(values.get("state", "")), words)
 

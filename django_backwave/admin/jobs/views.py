@@ -276,7 +276,9 @@ class JobAdmin(JobAccess):
         context = {
             "matching_links": matching.links(self, request),
             # Called by the template, so that a refused request or an action counts nothing.
-            "state_counts": partial(counts.of_states, request, limited_to),
+            "state_counts": partial(
+                counts.of_states, request, limited_to, by_phase=self.filters_by_phase(request)
+            ),
         }
         response = super().changelist_view(request, context | (extra_context or {}))
         shown = (getattr(response, "context_data", None) or {}).get("cl")
