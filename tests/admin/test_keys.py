@@ -725,3 +725,10 @@ def test_rows_written_by_hand_stop_nobody(superuser, model, literal):
 
         Job.objects.all()._raw_delete("default")
         Key.objects.all()._raw_delete("default")
+
+
+def test_the_page_of_a_keys_only_job_names_no_generation(superuser):
+    key, text = page_of(superuser, generation())
+
+    assert "Remembered" in dict(key.facts)
+    assert "Generation" not in text

@@ -58,9 +58,11 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
     phases = phases_of([*there, unfinished] if unfinished else there, using=using, now=now)
     newer = row.job_id if row and row.job_id != job.pk else None
     every = list_address(job.queue, job.key, site)
-    facts: Facts = [
-        (_("Key"), linked(every, format_html("<code>{}</code>", job.key))),
-        (_("Generation"), job.generation),
+    is_only_job = job.generation == 1 and newer is None and len(there) <= 1
+    facts: Facts = [(_("Key"), linked(every, format_html("<code>{}</code>", job.key)))]
+    if not is_only_job:
+        facts.append((_("Generation"), job.generation))
+    facts += [
         (_("Leads to"), _leads_to(job, row, unfinished, there, phases, site)),
         (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
     ]
@@ -68,7 +70,9 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
         facts.append((_("Last used"), display.instant_and_relative(row.used_at, now)))
     return KeyPart(
         facts=facts,
-        rows=[_row(each, phases.get(each.pk), job, now, site) for each in there[:MOST]],
+        rows=[]
+        if is_only_job
+        else [_row(each, phases.get(each.pk), job, now, site) for each in there[:MOST]],
         all_url=every if len(there) > MOST else "",
         busy=_busy(job, unfinished),
         has_newer=newer is not None,
