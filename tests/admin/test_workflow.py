@@ -59,7 +59,7 @@ def test_each_job_shows_the_whole_with_failures_first(viewer):
     html = picture(viewer, audit)
 
     assert text_of(html) == (
-        "1 fetch 1 succeeded 2 resize 2 dead-lettered 3 succeeded this job audit 1 ready "
+        "1 fetch 1 succeeded 2 resize 2 dead-lettered 3 succeeded this job audit 1 due "
         "3 mail after fetch , resize 1 waiting"
     )
     groups = ([fetch], dead, parts[:3], [audit], [mail])
@@ -126,3 +126,18 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
     assert behind(viewer, html) == [{first.id}, {last.id}]
     assert "theirs" not in html
     assert "pruned or hidden" in html
+
+
+@pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
+def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
+    monkeypatch.setattr("django_backwave.admin.jobs.latches.MOST_IDS", most_ids)
+    [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
+    parts = change(many(6, fetch), name="resize")
+    change(parts[:2], due_at="2999-01-01 00:00Z")
+    change(parts[2:4], due_at="2999-01-01 00:00Z", failures=1)
+
+    html = picture(viewer, fetch)
+
+    assert text_of(html).endswith("resize 2 due 2 retrying 2 scheduled")
+    groups = ([fetch], parts[4:], parts[2:4], parts[:2])
+    assert behind(viewer, html) == [{each.id for each in group} for group in groups]

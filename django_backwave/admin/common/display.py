@@ -48,13 +48,18 @@ def state_of(job: Job) -> JobState | None:
     return JobState(job.state) if job.state in STATE_LABELS else None
 
 
+def phase_badge(phase: ReadyPhase) -> SafeString:
+    """Return the phase of a ready job."""
+    return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
+
+
 def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False) -> SafeString:
     """Return a job's state, or its ``phase`` if it is ready.
 
     A running job also shows whether it was asked to stop, and with ``bar`` how far it has come.
     """
     if phase is not None:
-        return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
+        return phase_badge(phase)
     known = state_of(job)
     if known is None:
         return badge(_("unknown state %(number)s") % {"number": job.state}, "bad")

@@ -13,8 +13,9 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import address, linked
 from django_backwave.core.latches import IfFailed
-from django_backwave.core.states import GIVEN_UP, JobState
+from django_backwave.core.states import GIVEN_UP, READY, JobState, ReadyPhase
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.phases import phases_by_id
 from django_backwave.monitoring.reads.workflow import Id, Workflow
 from django_backwave.store.latches import rows
 
@@ -39,6 +40,7 @@ class Node(NamedTuple):
     rank: int
     name: str
     pk: Id
+    phase: ReadyPhase | None
 
 
 class Box(NamedTuple):
@@ -62,14 +64,14 @@ class Column(NamedTuple):
 class Picture:
     """Shows only ``visible`` jobs. It has no columns if the job has no relatives."""
 
-    def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str) -> None:
+    def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
         self._here, self._site = job_id.int, site
         self._workflow = workflow = Workflow(job_id, using=visible.db)
         self.columns: list[Column] = []
         if not workflow.parents:
             return
         depths = workflow.depths()
-        self._nodes = _nodes(depths, visible)
+        self._nodes = _nodes(depths, visible, by_phase=by_phase)
         self.is_cut, self.has_gaps = workflow.is_cut, len(self._nodes) < len(depths)
         self.if_failed = _if_failed(job_id, visible.db)
         by_depth = defaultdict(list)
@@ -96,8 +98,8 @@ class Picture:
 
     def _box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
         by_state = defaultdict(list)
-        for job in jobs:
-            by_state[_ORDER[job.rank]].append(job.pk)
+        for job in sorted(jobs, key=lambda job: (job.rank, job.phase or "")):
+            by_state[job.phase or _ORDER[job.rank]].append(job.pk)
         parents = set[Id]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
         after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
         is_told = before is None or not after or after == before
@@ -109,27 +111,33 @@ class Picture:
             is_here=is_here,
         )
 
-    def _count(self, name: str, state: JobState, ids: list[Id]) -> str:
+    def _count(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> str:
         url = (
             address("job_change", UUID(int=ids[0]), site=self._site)
             if len(ids) == 1
             else address("job_changelist", site=self._site, query=self._query(name, state, ids))
         )
-        return linked(url, format_html("{} {}", f"{len(ids):,}", display.ended_as(state)))
+        badge = display.phase_badge(state) if isinstance(state, ReadyPhase) else display.ended_as(state)
+        return linked(url, format_html("{} {}", f"{len(ids):,}", badge))
 
-    def _query(self, name: str, state: JobState, ids: list[Id]) -> dict[str, Any]:
+    def _query(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> dict[str, Any]:
         """Select many jobs by a relative that they share. Without one, only the first can be listed."""
         sides = {"parent": self._workflow.parents, "child": self._workflow.children}
         for side, relatives in sides.items() if len(ids) > MOST_IDS else ():
             if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
-                return {side: UUID(int=min(shared)), "job": name, "state": state.label}
+                value = state.value if isinstance(state, ReadyPhase) else state.label
+                return {side: UUID(int=min(shared)), "job": name, "state": value}
         return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MOST_IDS])}
 
 
-def _nodes(ids: Iterable[Id], visible: Any) -> dict[Id, Node]:
+def _nodes(ids: Iterable[Id], visible: Any, *, by_phase: bool) -> dict[Id, Node]:
     jobs = visible.order_by().filter(state__in=_ORDER).values_list("pk", "name", "state")
-    found = (job for batch in batched(ids, rows.BATCH) for job in jobs.filter(pk__in=batch))
-    return {pk.int: Node(_ORDER.index(state), name, pk.int) for pk, name, state in found}
+    found = [job for batch in batched(ids, rows.BATCH) for job in jobs.filter(pk__in=batch)]
+    ready = [pk for pk, _name, state in found if state == READY] if by_phase else []
+    phases: dict[UUID, ReadyPhase] = {}
+    for batch in batched(ready, rows.BATCH):
+        phases |= phases_by_id(batch, using=visible.db)
+    return {pk.int: Node(_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found}
 
 
 def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:

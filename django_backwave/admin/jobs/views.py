@@ -409,7 +409,9 @@ class JobAdmin(JobAccess):
             ),
             "may_resume": self._may_resume(request),
             "key": keyed.key_part(job, now=now, may_run=may["requeue"], site=site, using=using),
-            "workflow": latches.Picture(job.pk, self.get_queryset(request), site=site),
+            "workflow": latches.Picture(
+                job.pk, self.get_queryset(request), site=site, by_phase=self.filters_by_phase(request)
+            ),
             "steps": steps.timeline(job, now=now, secrets=secrets, using=using),
             "prepared": keyed.prepared(job, now=now, using=using),
         }

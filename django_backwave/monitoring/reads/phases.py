@@ -63,7 +63,11 @@ def _phase(now: datetime) -> Case:
 
 def phases_of(jobs: Collection[Job], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
     """Return the phase of each of these jobs that is ready."""
-    ids = [job.pk for job in jobs if job.state == READY]
+    return phases_by_id([job.pk for job in jobs if job.state == READY], using=using, now=now)
+
+
+def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
+    """Return the phase of each job with one of these ids that is ready."""
     if not ids:
         return {}
     # Only by primary key: with a condition on the state, SQLite would read the whole claim's index.
