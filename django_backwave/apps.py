@@ -1,6 +1,5 @@
 """The app's entry in INSTALLED_APPS."""
 
-import sys
 from importlib import import_module
 from typing import Any
 
@@ -40,9 +39,9 @@ def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
 
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
-    from django_backwave import conf
     from django_backwave.store.migrate import missing_tables
-    from django_backwave.store.migrate.plan import adapt, apply_first, needed_by_data_migrations
+    from django_backwave.store.migrate.order import put_ours_first
+    from django_backwave.store.migrate.plan import adapt
 
     def report(line: str) -> None:
         if verbosity and stdout:
@@ -50,13 +49,8 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
             stdout.write(f"\n    {line}", ending="")
             stdout.flush()
 
-    is_fake = any(each.startswith("--fake") for each in sys.argv)  # this signal isn't told of it
-    needed = [] if is_fake else needed_by_data_migrations(plan, using=using)
-    plan = [*plan, *(step for step in needed if step not in plan)]
+    put_ours_first(plan)
     adapt(plan, using=using, report=report)
-    # Under Celery a data migration's delay() needs no table, so it has no dependency on ours.
-    if needed or (conf.has_celery() and not is_fake):
-        apply_first(plan, using=using)
     missing_tables.explain(migrated=using)
 
 

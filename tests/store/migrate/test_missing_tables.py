@@ -1,15 +1,17 @@
 """A project's data migration that enqueues before this app's migrations have run."""
 
+import sys
 import traceback
 from uuid import uuid4
 
 import pytest
 from django.core.management import call_command
 from django.db import DatabaseError, connections
+from django.db.migrations.recorder import MigrationRecorder
 
-from django_backwave.models import Job
+from django_backwave.models import Job, JobSequence
 from django_backwave.store.migrate import missing_tables
-from tests.store.migrate.support import NAMES, OLD, database_at
+from tests.store.migrate.support import NAMES, OLD, SQUASHED, database_at
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -33,20 +35,38 @@ class Migration(migrations.Migration):
 ENQUEUE = "insert_one(new_job(lane='crm'), using=editor.connection.alias)"
 ENQUEUE_AND_READ = f"{ENQUEUE}; list(Job.objects.using(editor.connection.alias))"
 
+LAST_OF_0_5 = ("django_backwave", "0031_enqueue_permission")
+
+BEFORE_OURS = """
+from django.db import migrations
+
+
+def forwards(apps, editor):
+    assert "django_backwave_job" not in editor.connection.introspection.table_names()
+
+
+class Migration(migrations.Migration):
+    run_before = [("django_backwave", "0001_initial")]
+    operations = [migrations.RunPython(forwards)]
+"""
+
 
 @pytest.fixture
 def migrate_with(tmp_path, monkeypatch, settings):
     """Migrate the tests' app with one data migration in place of its own."""
 
-    def migrate(statement, dependencies=()):
+    def migrate(statement, dependencies=(), *, earlier=None, **options):
         package = f"data_migrations_{uuid4().hex}"
         (folder := tmp_path / package).mkdir()
         (folder / "__init__.py").touch()
+        if earlier:
+            (folder / "0000_earlier.py").write_text(earlier)
+            dependencies = [*dependencies, ("app", "0000_earlier")]
         text = MIGRATION.format(statement=statement, dependencies=list(dependencies))
         (folder / "0001_enqueue.py").write_text(text)
         monkeypatch.syspath_prepend(tmp_path)
         settings.MIGRATION_MODULES = {"app": package}
-        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True, **options)
 
     yield migrate
     missing_tables.stop_explaining(migrated="default")
@@ -71,12 +91,53 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         assert not connections[OLD].execute_wrappers
 
 
-@pytest.mark.parametrize("start", ["zero", "0031_enqueue_permission"])
+def recorded():
+    ours = MigrationRecorder(connections[OLD]).migration_qs.filter(app="django_backwave")
+    return sorted(ours.values_list("name", flat=True))
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+@pytest.mark.parametrize("start", ["zero", "0024", "0031_enqueue_permission"])
 def test_a_data_migration_that_depends_on_an_earlier_release_finds_todays_columns(migrate_with, start):
     with database_at(start):
-        migrate_with(ENQUEUE_AND_READ, [("django_backwave", "0031_enqueue_permission")])
+        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
 
         assert Job.objects.using(OLD).count() == 1
+        assert recorded() == [*NAMES, SQUASHED]
+
+
+def test_it_finds_them_under_fake_initial(migrate_with, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["manage.py", "migrate", "--fake-initial"])
+    with database_at(LAST_OF_0_5[1]):
+        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], fake_initial=True)
+
+        assert Job.objects.using(OLD).count() == 1
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_it_finds_them_after_an_interrupted_upgrade(migrate_with):
+    with database_at(LAST_OF_0_5[1]):
+        with connections[OLD].schema_editor() as editor:
+            editor.create_model(JobSequence)
+
+        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5])
+
+        assert Job.objects.using(OLD).count() == 1
+
+
+def test_a_migration_that_must_run_before_ours_still_does(migrate_with):
+    with database_at("zero"):
+        migrate_with(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
+
+        assert Job.objects.using(OLD).count() == 1
+
+
+def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(migrate_with):
+    with database_at("zero"):
+        migrate_with(ENQUEUE, [LAST_OF_0_5], fake=True)
+
+        assert connections[OLD].introspection.table_names() == ["django_migrations"]
+        assert recorded() == [*NAMES[:31], SQUASHED]
 
 
 def test_an_error_about_another_table_gets_no_such_advice(migrate_with):

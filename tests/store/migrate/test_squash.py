@@ -9,12 +9,10 @@ import sys
 
 import pytest
 from django.core.management import call_command
-from django.db import DatabaseError, connection, connections, migrations
-from django.db.migrations.executor import MigrationExecutor
+from django.db import DatabaseError, connection, connections
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
-from django_backwave.store.migrate.plan import apply_first
 from tests.store.migrate.support import NAMES, OLD, SQUASHED, ask, database_at, migrate
 
 APP = "django_backwave"
@@ -176,22 +174,6 @@ def test_going_back_takes_along_a_migration_that_a_project_makes_today(project):
 
         assert "Unapplying app.0001_initial" in migrate("0024")
         assert applied(migrate()) == NAMES[24:]
-
-
-@pytest.mark.extra_on("postgres", "mysql")
-@pytest.mark.parametrize("start", ["zero", "0024", "0030"])
-def test_ours_can_be_applied_before_a_projects_data_migration(start):
-    data = type("Migration", (migrations.Migration,), {"operations": [migrations.RunPython(print)]})
-    with database_at(start):
-        executor = MigrationExecutor(connections[OLD])
-        targets = executor.loader.graph.leaf_nodes(APP)
-        plan = executor.migration_plan(targets)
-
-        apply_first([(data("0001_send", "accounts"), False), *plan], using=OLD)
-        assert set(recorded()) >= set(NAMES)
-        executor.migrate(targets, plan)
-
-        assert recorded() == [*NAMES, SQUASHED]
 
 
 def interrupted(after):

@@ -1,0 +1,59 @@
+"""Makes ``migrate`` apply all our migrations before a project's data migration that may enqueue.
+
+Such a migration depends on what was our latest when it was written, but enqueues with today's code. Under
+Celery it has no dependency on ours at all, because its ``delay()`` once needed no table.
+
+The dependencies exist only for one run. ``run_before`` would make each older database's history inconsistent.
+"""
+
+import sys
+from traceback import walk_stack
+
+from django.db.migrations import Migration
+from django.db.migrations.executor import MigrationExecutor
+
+from django_backwave import conf
+
+_APP = "django_backwave"
+
+
+def put_ours_first(plan: list[tuple[Migration, bool]]) -> None:
+    """Change the dependencies of the running ``migrate``, and add to its ``plan`` what they now require."""
+    forwards = [one for one, backwards in plan if not backwards]
+    data_migrations = [(one.app_label, one.name) for one in forwards if _may_enqueue(one)]
+    if not data_migrations or (executor := _applying_executor()) is None:
+        return
+    graph = executor.loader.graph
+    all_need_ours = conf.has_celery() and any(one.app_label == _APP for one in forwards)
+    for latest in graph.leaf_nodes(_APP):
+        if latest in executor.loader.applied_migrations:
+            continue
+        before_ours = set(graph.forwards_plan(latest))  # a project's migration may have ``run_before``
+        after_ours = [
+            key
+            for key in data_migrations
+            if key not in before_ours
+            and (all_need_ours or any(app_label == _APP for app_label, _ in graph.forwards_plan(key)))
+        ]
+        for key in after_ours:
+            graph.add_dependency(graph.nodes[key], key, latest)
+        if after_ours:
+            plan.extend([step for step in executor.migration_plan([latest]) if step not in plan])
+
+
+def _may_enqueue(migration: Migration) -> bool:
+    is_of_project = not type(migration).__module__.startswith(("django.", "django_backwave."))
+    return is_of_project and any(not each.reduces_to_sql for each in migration.operations)
+
+
+def _applying_executor() -> MigrationExecutor | None:
+    """Return the executor of the running ``migrate``, or None if that only fakes its migrations.
+
+    ``pre_migrate`` is told neither, so this looks at the command's own variables.
+    """
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "handle":
+            executor, options = frame.f_locals.get("executor"), frame.f_locals.get("options")
+            if isinstance(executor, MigrationExecutor) and isinstance(options, dict):
+                return None if options.get("fake") else executor
+    return None
