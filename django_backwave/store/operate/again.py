@@ -17,7 +17,7 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import STORED, NewJob
 from django_backwave.models import Job, Key, Tag
-from django_backwave.store import keys
+from django_backwave.store import keys, sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.operate import locks, original
@@ -50,7 +50,10 @@ def run_again(
     jobs if ``actor`` is given.
     """
     ids = list(job_ids)
-    with locks.holding(keys.ids_of(ids, using=using), using=using):
+    with (
+        sequences.locked_for_jobs(ids, using=using),  # before the keys, as in an enqueue
+        locks.holding(keys.ids_of(ids, using=using), using=using),
+    ):
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)
