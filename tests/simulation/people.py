@@ -88,7 +88,8 @@ class Client(Person):
                 lane = job.lane or ""
                 try:
                     if job.after or job.sequence:
-                        enqueue.insert_children([job], using=ALIAS)
+                        insert = enqueue.insert_in_sequences if job.sequence else enqueue.insert_children
+                        insert([job], using=ALIAS)
                     else:
                         enqueue.insert_one(job, using=ALIAS)
                 except InvalidJob as error:  # a parent has just been pruned
