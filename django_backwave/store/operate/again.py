@@ -50,10 +50,8 @@ def run_again(
     jobs if ``actor`` is given.
     """
     ids = list(job_ids)
-    with (
-        sequences.locked_for_jobs(ids, using=using),  # before the keys, as in an enqueue
-        locks.holding(keys.ids_of(ids, using=using), using=using),
-    ):
+    sequence_names = sequences.names_of(ids, using=using).values()
+    with locks.holding(keys.ids_of(ids, using=using), sequence_names=sequence_names, using=using):
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)

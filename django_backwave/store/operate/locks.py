@@ -14,8 +14,8 @@ from django.db import connections, transaction
 from django.db.models import QuerySet
 
 from django_backwave.core.states import PENDING
-from django_backwave.models import Job, Key
-from django_backwave.store import keys
+from django_backwave.models import Job, JobSequence, Key
+from django_backwave.store import keys, sequences
 from django_backwave.store.database.locking import is_postgres, skip_locked, waiting, writing
 from django_backwave.store.database.open_transactions import needs_commit
 
@@ -32,10 +32,16 @@ def of_jobs(job_ids: Collection[UUID], *, using: str) -> Iterator[None]:
 
 
 @contextmanager
-def holding(key_ids: Collection[UUID], job_ids: Collection[UUID] = (), *, using: str) -> Iterator[None]:
+def holding(
+    key_ids: Collection[UUID],
+    job_ids: Collection[UUID] = (),
+    *,
+    sequence_names: Collection[str] = (),
+    using: str,
+) -> Iterator[None]:
     """Open a transaction, or a savepoint, that holds these rows. The block must still lock what it needs.
 
-    It holds nothing where locks can't be given back: a rollback to a savepoint keeps them on MySQL.
+    Where locks can't be given back it holds only the sequences: on MySQL a savepoint's rollback keeps them.
     """
     connection = connections[using]
     can_let_go = is_postgres(using) or (connection.vendor == "mysql" and not needs_commit(connection))
@@ -44,20 +50,32 @@ def holding(key_ids: Collection[UUID], job_ids: Collection[UUID] = (), *, using:
         with writing(using):
             if in_the_way is not None:
                 list(waiting(in_the_way, using=using).values_list("pk"))
-            in_the_way = _first_held(key_ids, job_ids, using)
+            in_the_way = _first_held(sequence_names, key_ids, job_ids, using)
             if in_the_way is None:
                 yield
                 return
             transaction.set_rollback(True, using=using)
     with writing(using):
+        sequences.lock(sequence_names, using=using)
         yield
 
 
-def _first_held(key_ids: Collection[UUID], job_ids: Collection[UUID], using: str) -> QuerySet[Any] | None:
+def _first_held(
+    sequence_names: Collection[str], key_ids: Collection[UUID], job_ids: Collection[UUID], using: str
+) -> QuerySet[Any] | None:
     """Lock the rows that are free, until one is not; return that one."""
-    for rows, ids in ((Key.objects.using(using), key_ids), (Job.objects.using(using), job_ids)):
-        for batch in batched(ids, keys.BATCH):
-            free = skip_locked(rows.filter(pk__in=batch), using=using).values_list("pk", flat=True)
-            if held := list(rows.filter(pk__in=set(batch) - set(free)).values_list("pk", flat=True)[:1]):
-                return rows.filter(pk__in=held)
+    sequence_ids = {sequences.id_of(name) for name in sequence_names}
+    if (held := _first_held_of(JobSequence.objects.using(using), sequence_ids)) is not None:
+        return held
+    sequences.lock(sequence_names, using=using)  # a sequence whose jobs have all ended has no row
+    if (held := _first_held_of(Key.objects.using(using), key_ids)) is not None:
+        return held
+    return _first_held_of(Job.objects.using(using), job_ids)
+
+
+def _first_held_of(rows: QuerySet[Any], ids: Collection[UUID]) -> QuerySet[Any] | None:
+    for batch in batched(ids, keys.BATCH):
+        free = skip_locked(rows.filter(pk__in=batch), using=rows.db).values_list("pk", flat=True)
+        if held := list(rows.filter(pk__in=set(batch) - set(free)).values_list("pk", flat=True)[:1]):
+            return rows.filter(pk__in=held)
     return None
