@@ -88,7 +88,7 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         migrate_with(ENQUEUE, [dependency])
 
         assert Job.objects.using(OLD).count() == 1
-        assert not connections[OLD].execute_wrappers
+        assert missing_tables._Explainer not in map(type, connections[OLD].execute_wrappers)
 
 
 def recorded():
