@@ -17,7 +17,7 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import STORED, NewJob
 from django_backwave.models import Job, Key, Tag
-from django_backwave.store import keys
+from django_backwave.store import keys, sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.operate import locks, original
@@ -50,7 +50,8 @@ def run_again(
     jobs if ``actor`` is given.
     """
     ids = list(job_ids)
-    with locks.holding(keys.ids_of(ids, using=using), using=using):
+    sequence_names = sequences.names_of(ids, using=using).values()
+    with locks.holding(keys.ids_of(ids, using=using), sequence_names=sequence_names, using=using):
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)
