@@ -26,6 +26,7 @@ NAMES = {
     "django": {
         "django.contrib.admin:ModelAdmin._get_obj_does_not_exist_redirect": "finding a job in another shard",
         "django.core.management.commands.shell:Command.get_auto_imports": "patched: others' models win",
+        "django.core.management.commands.migrate:Command.handle": "its variables executor and options",
         "django.db.migrations:Migration.apply": "patched on our migrations: short locks",
         "django.db.models:QuerySet._raw_delete": "deleting without reading the rows",
         "django.db.models.sql:Query.get_compiler": "statements that are compiled once",

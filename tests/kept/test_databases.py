@@ -178,6 +178,7 @@ def newer_work_went_on(runs, clock):
 @pytest.mark.django_db
 def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
     story.tell(clock)
+    Job.objects.exclude(sequence=None).delete()  # the page says to let them finish first
 
     def made_ready_by(sql):
         before = labelled()
