@@ -35,7 +35,7 @@ def due_time_added(
     """Return a task with a delay, and its jobs, with the time at which that delay ends if it begins now."""
     from django_backwave.store.database import clock, transactions  # this module may load before the models
 
-    delay = task.delay or timedelta()
+    delay = task.run_after_delay or timedelta()
     if isinstance(task.expires, float | int) and task.expires <= delay.total_seconds():
         raise InvalidJob(
             f"expires of {task.module_path} must be longer than run_after, because both count from the "
