@@ -23,7 +23,9 @@ from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import children, limits, locks, verdicts
 from django_backwave.monitoring.reads.figures import MOST_READ, Figures
+from django_backwave.monitoring.reads.key_waits import KeyWait
 from django_backwave.monitoring.reads.lane_waits import Cause, Wait
+from django_backwave.monitoring.reads.sequences import SequenceWait
 from django_backwave.reasons import Reason
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import tally
@@ -165,10 +167,25 @@ def untold(figures: Figures) -> Iterator[Concern]:
 
 def behind_key(figures: Figures) -> Iterator[Concern]:
     """The longest waits of replacements for older jobs of their keys, for each queue and name."""
+    for concern in _longest_waits(figures, [(wait, wait.older_id) for wait in figures.key_waits]):
+        paused = figures.paused
+        yield concern._replace(excused=concern.queue in paused.queues or concern.subject in paused.names)
+
+
+def behind_sequence(figures: Figures) -> Iterator[Concern]:
+    """The longest waits for earlier jobs of a sequence, for each queue and name."""
+    unexcused = (wait for wait in figures.sequence_waits if not wait.is_excused(figures.at, figures.paused))
+    return _longest_waits(figures, [(wait, wait.head.job_id) for wait in unexcused])
+
+
+def _longest_waits(
+    figures: Figures, waits: Iterable[tuple[KeyWait | SequenceWait, UUID]]
+) -> Iterator[Concern]:
+    """Return the longest wait of each queue and name. Each wait comes with the id of the job in its way."""
     longest: dict[tuple[str, str, bool], Concern] = {}
-    for wait in sorted(figures.key_waits, key=lambda each: -each.age):
+    for wait, blocker in sorted(waits, key=lambda pair: -pair[0].age):
         # A longer wait behind a job that moves must not hide the wait behind one that hangs.
-        moves = figures.movement.of_older_job(wait.older_id, wait.queue, wait.age)
+        moves = figures.movement.of_older_job(blocker, wait.queue, wait.age)
         if (wait.queue, wait.name, moves) not in longest:
             longest[wait.queue, wait.name, moves] = _of(
                 wait.reason(),
@@ -178,29 +195,8 @@ def behind_key(figures: Figures) -> Iterator[Concern]:
                 example=_the(wait.job_id),
                 queue=wait.queue,
                 subject=wait.name,
-                excused=wait.queue in figures.paused.queues or wait.name in figures.paused.names,
                 moves=moves,
-                blocker=str(wait.older_id),
-            )
-    return iter(longest.values())
-
-
-def behind_sequence(figures: Figures) -> Iterator[Concern]:
-    """The longest waits for earlier jobs of a sequence, for each queue and name."""
-    longest: dict[tuple[str, str, bool], Concern] = {}
-    for wait in sorted(figures.sequence_waits, key=lambda each: -each.age):
-        moves = figures.movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
-        if (wait.queue, wait.name, moves) not in longest and not wait.is_excused(figures.at, figures.paused):
-            longest[wait.queue, wait.name, moves] = _of(
-                wait.reason(),
-                wait.age,
-                "job",
-                query={"state": "waiting", "queue": wait.queue, "job": wait.name},
-                example=_the(wait.job_id),
-                queue=wait.queue,
-                subject=wait.name,
-                moves=moves,
-                blocker=str(wait.head.job_id),
+                blocker=str(blocker),
             )
     return iter(longest.values())
 
