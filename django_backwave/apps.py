@@ -29,11 +29,11 @@ class BackWaveConfig(AppConfig):
             import_module("django_backwave.contrib.celery.other_brokers")
             internal_signals.cut_short.connect(_tell_celery)
         if conf.is_set("ALERT"):
-            import_module("django_backwave.alerts.job_mails").hold_back()
+            import_module("django_backwave.alerts.suppress_error_mails").hold_back()
 
 
 def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
-    from django_backwave.contrib.celery.ends import end_results
+    from django_backwave.contrib.celery.untraced_outcomes import end_results
 
     end_results(job_ids, using=using, killed=killed)
 

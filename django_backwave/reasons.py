@@ -1,4 +1,4 @@
-"""What ``why()`` answers. Pickles name this path. ``base/wordings.py`` has the sentences."""
+"""What ``why()`` answers. Pickles name this path. ``base/why_messages.py`` has the sentences."""
 
 from dataclasses import dataclass
 from datetime import datetime

@@ -13,9 +13,9 @@ from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.client import discovery, placement, shard_choice
-from django_backwave.client.lookup import backend_for
+from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
 from django_backwave.compat import AnyTask
 from django_backwave.core.user_input import text_in
@@ -23,7 +23,7 @@ from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule
 from django_backwave.features.schedules.decide import STORED, ScheduleRule
 from django_backwave.features.schedules.declared import declared_rules, declaring, find, shard_of
-from django_backwave.features.schedules.schedule import (
+from django_backwave.features.schedules.definition import (
     Schedule,
     check_schedule_name,
     check_shard,
@@ -296,10 +296,10 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
 
 def _found(name: str) -> tuple[Status, str]:
     """Return a schedule to change, and its database. Raises ScheduleNotFound or ForeignTransaction."""
-    from django_backwave.store.operate import foreign
+    from django_backwave.store.operate import cross_shard
 
     if using := shard_of(name):
-        foreign.refuse([using])
+        cross_shard.refuse([using])
     using = using or placement.for_write()
     will_write(using)
     with shards.in_database(using):

@@ -21,10 +21,10 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.work import Claimed, NewJob
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import claim as store_claim
-from django_backwave.store.claim_types import ClaimRequest
-from django_backwave.store.enqueue import insert_one
-from django_backwave.store.settle import settle
+from django_backwave.store.claim.claim import claim as store_claim
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.enqueue.enqueue import insert_one
+from django_backwave.store.settle.settle import settle
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 WORKER = "host:1:a"

@@ -18,7 +18,7 @@ from django_backwave.core.driver import driver
         ('mock.patch("django_backwave.core.driver.driver.{}")', "BATCH"),
         ('patch("django_backwave.{}")', "job"),
         ('monkeypatch.setattr("django_backwave.store.{}.settle", None)', "settle"),
-        ('CASES = [("django_backwave.store.settle.{}", None)]', "complete"),
+        ('CASES = [("django_backwave.store.settle.settle.{}", None)]', "complete"),
         ('mock.patch.object(driver.Driver, "{}")', "step"),
         ('monkeypatch.setattr(poller, "{}", 1)', "LONGEST_WAIT"),
         ("driver.{} = 1", "BATCH"),

@@ -68,7 +68,7 @@ jobs:
         run: |
           shopt -s extglob
           ${{ matrix.python }} -m pytest -q -n 2 -m 'not slow' tests/core tests/checks tests/operations \
-            tests/client/test_!(outbox*).py tests/store/test_{claim,fence,settle}.py
+            tests/client/test_!(outbox*).py tests/store/{test_fence,claim/test_claim,settle/test_settle}.py
       - name: Real workers
         if: ${{ !cancelled() }}
         run: ${{ matrix.python }} -m pytest -v tests/systems

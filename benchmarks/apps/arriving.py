@@ -9,7 +9,11 @@ from django.core.management import execute_from_command_line
 
 from benchmarks.apps.django_tasks import connect, prepare
 from benchmarks.project import workloads
-from django_backwave.core.driver.chores import CHORES, PRUNE
+
+try:
+    from django_backwave.core.driver.maintenance_timer import CHORES, PRUNE
+except ImportError:  # --source names a release before 0.6
+    from django_backwave.core.driver.chores import CHORES, PRUNE
 
 __all__ = ["connect", "enqueue", "prepare"]
 

@@ -5,10 +5,10 @@ from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.keys import KeyAdmin
 from django_backwave.admin.leases import LeaseAdmin
 from django_backwave.admin.limits import LimitAdmin
-from django_backwave.admin.overview.entry import OverviewAdmin
+from django_backwave.admin.message_sequences import OutgoingAdmin
+from django_backwave.admin.overview.sidebar_entry import OverviewAdmin
 from django_backwave.admin.queues import PauseAdmin
 from django_backwave.admin.schedules.views import ScheduleAdmin
-from django_backwave.admin.sequences import OutgoingAdmin
 from django_backwave.admin.workers import WorkerAdmin
 
 __all__ = [

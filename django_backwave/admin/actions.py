@@ -11,16 +11,16 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common.base import ListedAdmin
 from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.base.durations import NOTHING
 from django_backwave.models import Action
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
-    from django_backwave.admin.jobs import page
+    from django_backwave.admin.jobs import detail_page
 else:
     display = later("admin.common.display")
-    page = later("admin.jobs.page")
+    detail_page = later("admin.jobs.detail_page")
 
 
 @admin.register(Action)
@@ -57,7 +57,7 @@ class ActionAdmin(ListedAdmin):
     @admin.display(description=_("action"))
     def what(self, action: Action) -> str:
         """The operation."""
-        return page.verb(action)
+        return detail_page.verb(action)
 
     @admin.display(description=_("job, queue or name"))
     def job(self, action: Any) -> SafeString | str:
@@ -70,4 +70,4 @@ class ActionAdmin(ListedAdmin):
     @admin.display(description=_("result"))
     def result_column(self, action: Action) -> str:
         """The operation's result."""
-        return page.result(action)
+        return detail_page.result(action)

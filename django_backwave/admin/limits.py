@@ -17,11 +17,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common.base import OPERATE, ReadOnlyAdmin
 from django_backwave.admin.common.links import address, job_link, linked
-from django_backwave.admin.common.numbers import FractionField, WholeField
+from django_backwave.admin.common.number_fields import FractionField, WholeField
 from django_backwave.admin.common.table import TEXT, Table
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.base.durations import NOTHING, duration
-from django_backwave.base.instants import for_users
+from django_backwave.base.timestamps import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import TENANT_LENGTH
 from django_backwave.core.user_input import cleaned
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from django_backwave.core import limits as core_limits
     from django_backwave.monitoring.reads import limits as limit_reads
     from django_backwave.operations import limit_names
-    from django_backwave.store import pending
+    from django_backwave.store.common import pending_jobs
     from django_backwave.store.limits import gates as limit_gates
     from django_backwave.store.operate import limits as limit_store
 else:
@@ -49,7 +49,7 @@ else:
     limit_reads = later("monitoring.reads.limits")
     limit_store = later("store.operate.limits")
     operations = later("admin.jobs.operations")
-    pending = later("store.pending")
+    pending_jobs = later("store.common.pending_jobs")
 
 #: The rows of each table on a limit's page.
 SHOWN = 20
@@ -157,7 +157,7 @@ class LimitAdmin(ReadOnlyAdmin):
         if request.user.has_perm("django_backwave.view_job"):
             share = max(1, SHOWN // max(1, len(lanes)))
             heads = (
-                pending.in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
+                pending_jobs.in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
                 for lane, queue, _count in lanes[:SHOWN]
             )
             tables += [

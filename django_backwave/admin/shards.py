@@ -21,7 +21,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from django_backwave.admin.common import databases, unavailable
 from django_backwave.admin.common.routing import outside, working_on
-from django_backwave.store.database.silence import unless_silent
+from django_backwave.store.database.unresponsive import unless_silent
 
 __all__ = ["urls"]
 

@@ -12,17 +12,17 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave.admin.common.base import ReadOnlyAdmin
 from django_backwave.admin.common.links import address, linked
 from django_backwave.admin.common.paging import Walk
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.base.durations import seconds_between
 from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
-    from django_backwave.store.reads import monitor
+    from django_backwave.store.reads import lookups
 else:
     display = later("admin.common.display")
-    monitor = later("store.reads.monitor")
+    lookups = later("store.reads.lookups")
 
 
 @admin.register(Worker)
@@ -72,7 +72,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
         """Whether it is alive, and when it was last heard of."""
-        alive = seconds_between(worker.seen_at, worker.read_at) < monitor.SILENCE
+        alive = seconds_between(worker.seen_at, worker.read_at) < lookups.SILENCE
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
         return display.two_lines(state, display.relative(worker.seen_at, worker.read_at))
 

@@ -1,10 +1,10 @@
 """Alerts: ``BACKWAVE["ALERT"]`` gets a digest for each change of what needs attention. See docs/alerts.md.
 
-- ``look.py`` is one look at all databases. The thread in ``add_on.py`` and ``backwave_status`` call it.
-- ``survey.py`` collects what needs attention in them.
+- ``poll.py`` is one look at all databases. The thread in ``add_on.py`` and ``backwave_status`` call it.
+- ``collect.py`` collects what needs attention in them.
 - ``decide.py`` says what is news, ``digest.py`` words it, and ``links.py`` finds the admin's pages.
 - ``store/`` lets one process look at a time, and keeps the findings.
-- ``job_mails.py`` holds back the mails about single jobs.
+- ``suppress_error_mails.py`` holds back the mails about single jobs.
 """
 
 from django.conf import settings
@@ -12,7 +12,7 @@ from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave.alerts.digest import Digest, Problem
-from django_backwave.base.admins import admin_addresses
+from django_backwave.base.admin_emails import admin_addresses
 
 __all__ = ["Digest", "Problem", "mail_admins"]
 

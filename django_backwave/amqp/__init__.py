@@ -1,11 +1,11 @@
 """Messages to and from RabbitMQ (G16, G17). docs/rabbitmq.md is the manual.
 
-- Out: ``publishing.py`` checks a message with ``outbound.py`` and writes a job. ``sending.py`` is that job,
-  and ``sequences.py`` the one for messages in order. ``add_on.py`` gives a worker one of the ``links.py``.
+- Out: ``publishing.py`` checks a message with ``outgoing_validation.py`` and writes a job. ``sending.py`` is that job,
+  and ``sequences.py`` the one for messages in order. ``add_on.py`` gives a worker one of the ``current_link.py``.
 - In: ``receivers.py`` has ``@on_message``, and ``consuming/`` is the process that calls those handlers.
-  ``incoming.py`` is their message, ``functions.py`` checks them, and ``copies.py`` logs what is left out.
+  ``incoming.py`` is their message, ``handler_validation.py`` checks them, and ``duplicates.py`` logs what is left out.
 - ``first_time.py`` recognises copies from other sources, and ``content.py`` reads charsets and compression.
-- ``store/`` has the writes, ``reads.py`` serves monitoring, and ``broker.py`` reads the setting.
+- ``store/`` has the writes, ``reads.py`` serves monitoring, and ``broker_settings.py`` reads the setting.
 - Only ``rabbit/`` imports pika, and only workers, consumers and the doctor load that.
 """
 

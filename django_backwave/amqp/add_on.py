@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django_backwave import conf
-from django_backwave.amqp import links, sequences
+from django_backwave.amqp import current_link, sequences
 from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.worker import clock
@@ -25,7 +25,7 @@ class Messages(AddOn):
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
-        self._link = links.from_settings(runtime.heartbeat_timer.beat_now)
+        self._link = current_link.from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._sequence = ""  # how far the search for sequences without a flush has come
         self._revive_at = clock.monotonic() + REVIVE_EVERY * clock.random()
@@ -33,7 +33,7 @@ class Messages(AddOn):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Let this process's jobs send over the link."""
-        with links.in_use(self._link):
+        with current_link.in_use(self._link):
             yield
 
     def start(self) -> None:

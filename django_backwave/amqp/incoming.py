@@ -11,7 +11,7 @@ from hashlib import blake2b
 from typing import Any, Self
 
 from django_backwave.amqp import content
-from django_backwave.amqp.links import logger
+from django_backwave.amqp.current_link import logger
 from django_backwave.core.bridge import is_json
 from django_backwave.core.jsontext import decode_json
 from django_backwave.logs import warn_once

@@ -5,12 +5,12 @@ from typing import Any, Unpack
 from uuid import UUID
 
 from django_backwave import conf
-from django_backwave.amqp import outbound, sequences
-from django_backwave.amqp.outbound import Properties
+from django_backwave.amqp import outgoing_validation, sequences
+from django_backwave.amqp.outgoing_validation import Properties
 from django_backwave.amqp.sending import send, traced
-from django_backwave.amqp.store import sequences as outgoing
+from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.ids import new_id
-from django_backwave.client import builtin, hooks, placement
+from django_backwave.client import builtin_jobs, hooks, placement
 from django_backwave.client.options import database_alias
 from django_backwave.client.payload import checked_word, shown
 from django_backwave.client.receipts import Enqueuing, in_thread
@@ -68,15 +68,15 @@ def publish(
         ('order.paid', {'order': 7})
     """
     with Enqueuing() as enqueuing:
-        using, id, shared = _database(using), new_id(), outbound.properties(properties)
+        using, id, shared = _database(using), new_id(), outgoing_validation.properties(properties)
         if sequence is not None:
             checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
-        message = outbound.checked(str(id), exchange, routing_key, body, shared)
+        message = outgoing_validation.checked(str(id), exchange, routing_key, body, shared)
         _size(message, conf.size("MAX_PAYLOAD"))
         of_job = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
-            job = builtin.new_job(send, [message.stored()], id=id, headers=of_job)
-            builtin.insert([job], enqueuing, using=using)
+            job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=of_job)
+            builtin_jobs.insert([job], enqueuing, using=using)
             enqueuing.receipt(id)
         else:  # one flush sends the messages of many traces, so each keeps its own
             stored = traced(message, decode_json(of_job or "{}")).stored()
@@ -115,12 +115,12 @@ def publish_many(
         [{'order': 7}, {'order': 8}]
     """
     with Enqueuing() as enqueuing:
-        using, shared = _database(using), outbound.properties(properties)
+        using, shared = _database(using), outgoing_validation.properties(properties)
         parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
         if parts:
             of_jobs = hooks.headers_for(send, len(parts))
-            jobs = [builtin.new_job(send, part, id=id, headers=of_jobs) for id, part in parts]
-            builtin.insert(jobs, enqueuing, using=using)
+            jobs = [builtin_jobs.new_job(send, part, id=id, headers=of_jobs) for id, part in parts]
+            builtin_jobs.insert(jobs, enqueuing, using=using)
             enqueuing.receipt(jobs[0].id)
     return [message["id"] for _, part in parts for message in part]
 
@@ -152,7 +152,7 @@ def _parts(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Out
 def _checked(given: Any, shared: dict[str, Any]) -> Outbound:
     match given:
         case (exchange, routing_key, body):
-            return outbound.checked("", exchange, routing_key, body, shared)
+            return outgoing_validation.checked("", exchange, routing_key, body, shared)
     raise InvalidMessage(f"publish_many takes tuples of exchange, routing key and body, got {shown(given)}.")
 
 

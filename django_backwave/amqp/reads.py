@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from datetime import datetime
 from uuid import UUID
 
-from django_backwave.amqp.store import sequences as outgoing
+from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.core.bridge import DELIVER, FLUSH, MESSAGES, PUBLISH, RECEIVE, SEQUENCE
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Outgoing, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.reasons import Reason
+from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
-from django_backwave.store.pending import ready_jobs
 from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, count

@@ -8,14 +8,14 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave import conf
-from django_backwave.amqp import copies, functions
+from django_backwave.amqp import duplicates, handler_validation
 from django_backwave.amqp.first_time import id_as_text
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.outbound import SHORT
+from django_backwave.amqp.outgoing_validation import SHORT
 from django_backwave.amqp.store import inbox
 from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, options
-from django_backwave.client.builtin import builtin, new_job
+from django_backwave.client.builtin_jobs import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import checked_word, shown
@@ -66,7 +66,7 @@ class Receiver:
 
     def handle(self, message: Message, id: str) -> None:
         """Call the handler. Raises InvalidOutput if it has only returned its work."""
-        functions.require_done(self.handler(replace(_fresh(message), id=id)), self.handler)
+        handler_validation.require_done(self.handler(replace(_fresh(message), id=id)), self.handler)
 
     def job_of(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
         """Return the job that takes over a message. Its key keeps copies away.
@@ -147,14 +147,16 @@ def on_message[Function: Handler](
     given = options.checked({"max_attempts": max_attempts, "backoff": backoff, "timeout": timeout}, where)
     options.database_alias(using, f"using of {where}")
     if message_id is not None:
-        functions.check(message_id, f"message_id of {where}")
+        handler_validation.check(message_id, f"message_id of {where}")
 
     def define(handler: Function) -> Function:
-        functions.check(handler, f"The handler of {where}")
-        if (known := _receivers.get(queue)) and functions.path(known.handler) != functions.path(handler):
+        handler_validation.check(handler, f"The handler of {where}")
+        if (known := _receivers.get(queue)) and handler_validation.path(
+            known.handler
+        ) != handler_validation.path(handler):
             raise DuplicateJobName(
-                f"The broker queue {queue!r} has two handlers, {functions.path(known.handler)} and "
-                f"{functions.path(handler)}. Keep one, and let it call both functions."
+                f"The broker queue {queue!r} has two handlers, {handler_validation.path(known.handler)} and "
+                f"{handler_validation.path(handler)}. Keep one, and let it call both functions."
             )
         task = builtin(RECEIVE + queue, INBOX, atomic=True, **given)(_receiving(queue))
         _receivers[queue] = Receiver(
@@ -174,7 +176,7 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
         id = receiver.id_of(message)
         row, digest = receiver.received_id(id), message.digest()
         if not inbox.remember({row: digest}, using=context.database):
-            copies.record(queue, [copies.Copy(id, row, digest)], using=context.database)
+            duplicates.record(queue, [duplicates.Copy(id, row, digest)], using=context.database)
             return "a copy"
         receiver.handle(message, id)
         return "applied"

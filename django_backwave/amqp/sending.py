@@ -3,15 +3,15 @@
 from collections.abc import Mapping
 from typing import Any
 
-from django_backwave.amqp import links
-from django_backwave.client.builtin import builtin, new_job
+from django_backwave.amqp import current_link
+from django_backwave.client.builtin_jobs import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_after, trace_in
 from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import BrokerUnavailable, Snooze
-from django_backwave.store import enqueue
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.enqueue import enqueue
 
 #: Seconds to wait for confirms, and the most between two tries while RabbitMQ takes nothing.
 CONFIRM_WITHIN, LONGEST_SNOOZE = 30.0, 300.0
@@ -28,14 +28,14 @@ def traced(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
 def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     """Send messages together. If only some get through, new jobs take the others under the same ids."""
     outbound = [traced(Outbound(**each), context.headers) for each in messages]
-    answers = links.current().send(outbound, within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
+    answers = current_link.current().send(outbound, within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
     failpoint("publish: confirmed")
     failed = [(message, error) for message, error in zip(messages, answers, strict=True) if error]
     later = [message for message, error in failed if isinstance(error, BrokerUnavailable)]
     if not failed:
         return
     if len(later) == len(messages):
-        links.logger.warning("action=message_put_off job=%s error=%s", context.job_id, failed[0][1])
+        current_link.logger.warning("action=message_put_off job=%s error=%s", context.job_id, failed[0][1])
         raise Snooze(snooze_after(context.attempt, longest=LONGEST_SNOOZE, jitter=clock.chance()))
     if len(messages) == 1:
         raise failed[0][1]

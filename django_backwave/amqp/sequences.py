@@ -8,12 +8,12 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from django_backwave.amqp import links
+from django_backwave.amqp import current_link
 from django_backwave.amqp import reads as messages
-from django_backwave.amqp.store import sequences as outgoing
-from django_backwave.amqp.store.sequences import Head
+from django_backwave.amqp.store import message_sequences as outgoing
+from django_backwave.amqp.store.message_sequences import Head
 from django_backwave.base.durations import seconds_between
-from django_backwave.client.builtin import builtin, new_job
+from django_backwave.client.builtin_jobs import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.core.bounds import MOST_FAILURES
 from django_backwave.core.bridge import FLUSH, MESSAGES, SEQUENCE, Outbound
@@ -58,13 +58,13 @@ def flush(context: JobContext, sequence: str) -> None:
 
 
 def _refusal(row: Outgoing, context: JobContext) -> str | None:
-    link = links.current()
+    link = current_link.current()
     [error] = link.send([Outbound(**row.message)], within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
     failpoint("publish: confirmed")
     if error is None:
         return None
     line = "action=sequence_stuck sequence=%s error=%s: %s"
-    links.logger.warning(line, row.sequence, type(error).__name__, error)
+    current_link.logger.warning(line, row.sequence, type(error).__name__, error)
     return f"{type(error).__name__}: {error}"
 
 

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 
 from django.utils.translation import gettext as _
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 
 NOTHING = "\N{EN DASH}"
 

@@ -7,7 +7,7 @@ from django.core.checks import CheckMessage, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave import conf
-from django_backwave.base.admins import admin_addresses
+from django_backwave.base.admin_emails import admin_addresses
 
 _UNSENT = tuple(f"django.core.mail.backends.{each}." for each in ("console", "dummy", "filebased"))
 

@@ -10,8 +10,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 
 from django_backwave import conf
-from django_backwave.amqp.broker import configured
-from django_backwave.checks import declared
+from django_backwave.amqp.broker_settings import configured
+from django_backwave.checks import add_on_declarations
 
 
 def check_rabbitmq(**_: Any) -> list[CheckMessage]:
@@ -36,7 +36,7 @@ def _of_the_setting() -> Iterator[CheckMessage]:
 
 def misfits() -> Iterator[CheckMessage]:
     """Yield the handlers of messages that may write outside their transaction (W012)."""
-    for queue, receiver in declared.receivers().items():
+    for queue, receiver in add_on_declarations.receivers().items():
         if receiver.using is None and receiver.database != DEFAULT_DB_ALIAS:
             yield Warning(
                 f"The messages of {queue!r} are remembered in the jobs' database, {receiver.database!r}. "

@@ -6,7 +6,7 @@ from django.core.checks import CheckMessage, Warning
 
 from django_backwave.features.schedules.crontab import doubts
 from django_backwave.features.schedules.declared import all_declared
-from django_backwave.features.schedules.schedule import repeated_key
+from django_backwave.features.schedules.definition import repeated_key
 
 
 def doubtful_times() -> Iterator[CheckMessage]:

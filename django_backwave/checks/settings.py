@@ -17,7 +17,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import duration
-from django_backwave.store import reactions
+from django_backwave.store.common import reactions
 
 #: Keys whose values no message repeats.
 SECRET = {"METRICS_TOKEN"}

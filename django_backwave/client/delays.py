@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from django_backwave.base.instants import for_users
+from django_backwave.base.timestamps import for_users
 from django_backwave.client import payload
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.work import NewJob

@@ -11,9 +11,9 @@ from uuid import UUID
 from django.core.signing import BadSignature, Signer
 
 from django_backwave.client import placement
+from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import task_of
 from django_backwave.client.keys import expect_schema_of
-from django_backwave.client.lookup import backend_for
 from django_backwave.client.payload import shown
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch

@@ -12,14 +12,14 @@ from django_backwave.core.keys import Admission
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateKey, KeyBusy, KeyConflict
-from django_backwave.store import pruned
-from django_backwave.store.reads import generations, monitor
+from django_backwave.store.common import pruned_outcomes
+from django_backwave.store.reads import generations, lookups
 
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.receipts import Receipt
     from django_backwave.client.results import JobResult
-    from django_backwave.store.keys import Landed, Refused
+    from django_backwave.store.enqueue.unique.keys import Landed, Refused
 
 #: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
 WRITTEN = (Admission.NEW, Admission.REPLACE)
@@ -46,9 +46,9 @@ def results_of(
     # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
     # A single enqueue has mostly read its job already.
-    rows = monitor.records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
+    rows = lookups.records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
     if existing - rows.keys():
-        rows = monitor.find_all(existing, using=using)
+        rows = lookups.find_all(existing, using=using)
     found = []
     for job, end in zip(new, landed, strict=True):
         created = end.admission is Admission.NEW
@@ -62,7 +62,7 @@ def results_of(
                 results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias, using=using)[0]
             )
         else:
-            if end.settled_as is None and pruned.succeeded([end.job_id], using=using):
+            if end.settled_as is None and pruned_outcomes.succeeded([end.job_id], using=using):
                 end = end._replace(settled_as=JobState.SUCCEEDED)
             found.append(results.of_pruned(job, end, backend=backend.alias, using=using))
         results.give_receipt(found[-1], receipt)

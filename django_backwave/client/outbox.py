@@ -12,11 +12,11 @@ from django.db import connections
 
 from django_backwave import conf, mistakes, shards
 from django_backwave.base.ids import made_at
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.client import results
-from django_backwave.client.builtin import builtin, insert, new_job
+from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.builtin_jobs import builtin, insert, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.client.lookup import OURS
 from django_backwave.client.prepared import PreparedEnqueue, of_plain
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.compat import AnyTask
@@ -36,14 +36,14 @@ from django_backwave.exceptions import (
     Snooze,
 )
 from django_backwave.logs import get_logger
-from django_backwave.store import outbox as store
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import dropping_lost, will_write
-from django_backwave.store.enqueue import refuse_never_due
-from django_backwave.store.latches import elsewhere
+from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.enqueue import outbox as store
+from django_backwave.store.enqueue.enqueue import refuse_never_due
+from django_backwave.store.latches import find_shard
 from django_backwave.store.reads import outbox
 
 logger = get_logger("worker")
@@ -80,7 +80,7 @@ def enqueue(
             will_write(using)
         ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
     bare = [each.id for each in jobs[0].after if not isinstance(each, ParentInShard)]
-    elsewhere.refuse(jobs[0].name, bare, using=to)
+    find_shard.refuse(jobs[0].name, bare, using=to)
     after = tuple(map(Parent, ahead))
     carriers = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
     if intent or after:

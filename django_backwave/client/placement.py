@@ -13,8 +13,8 @@ from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import calling_back, will_write
+from django_backwave.store.database.unresponsive import unless_silent
 
 #: Ids per statement.
 BATCH = 500
@@ -150,9 +150,9 @@ def of_job(job_id: UUID, remembered: object = None) -> str | None:
 
 def _delivered_to(job_id: UUID) -> str | None:
     """Without this, a caller would fall back on the usual database, and take a delivery there for the job."""
-    from django_backwave.store.latches import elsewhere  # this module may load before the models
+    from django_backwave.store.latches import find_shard  # this module may load before the models
 
-    return next((shards.known(there) for _, there in elsewhere.find([job_id], searched())), None)
+    return next((shards.known(there) for _, there in find_shard.find([job_id], searched())), None)
 
 
 def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:

@@ -12,8 +12,8 @@ from asgiref.sync import sync_to_async
 
 from django_backwave import conf
 from django_backwave.base.ids import made_at
-from django_backwave.base.instants import for_users
-from django_backwave.client.lookup import by_alias
+from django_backwave.base.timestamps import for_users
+from django_backwave.client.backend_lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
@@ -25,7 +25,7 @@ from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.store.prepared import Command
+    from django_backwave.store.enqueue.prepared import Command
 
 #: Of the text that ``dumps`` writes.
 VERSION = 1
@@ -146,7 +146,7 @@ class PreparedEnqueue:
 
     def command(self) -> Command:
         """Return it as the store takes it."""
-        from django_backwave.store.prepared import Command
+        from django_backwave.store.enqueue.prepared import Command
 
         known_until = self.until + timedelta(seconds=REMEMBERED)
         if self.plain and (kept := _kept()) is not None:

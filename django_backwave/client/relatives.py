@@ -17,7 +17,7 @@ from django_backwave.exceptions import ParentPruned
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.store.reads.monitor import Record
+    from django_backwave.store.reads.lookups import Record
 
 #: Results that are read at once: 10,000 with large arguments and outputs would take gigabytes.
 SLICE = 100
@@ -81,9 +81,9 @@ class Relatives(Sequence["JobResult"]):
         return ids if self._as_given else sorted(ids)
 
     def _read(self, ids: Sequence[UUID]) -> list[JobResult]:
-        from django_backwave.store.reads import monitor
+        from django_backwave.store.reads import lookups
 
-        rows = monitor.find_all(ids, using=self._using)
+        rows = lookups.find_all(ids, using=self._using)
         if self._side is Side.PARENTS and len(rows) < len(ids):
             # To leave it out would make a sum over the outputs silently wrong.
             raise ParentPruned(

@@ -12,8 +12,8 @@ from django.db.models import Model
 
 from django_backwave import conf, mistakes, shards
 from django_backwave.client import placement
-from django_backwave.client.arguments.reading import rows_in
-from django_backwave.client.arguments.tags import ROW, call_in
+from django_backwave.client.arguments.decode import rows_in
+from django_backwave.client.arguments.type_tags import ROW, call_in
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.compat import AnyTask
 from django_backwave.core.latches import in_another_shard
@@ -55,7 +55,7 @@ def of_parents(task: BackWaveTask) -> str:
 
     Raises InvalidJob if they are in several. Bare ids are looked up only if the job is free to join them.
     """
-    from django_backwave.store.latches import elsewhere  # this module may load before the models
+    from django_backwave.store.latches import find_shard  # this module may load before the models
 
     told = sorted(set(map(_shard_of_parent, task.after)) - {""})
     if len(told) > 1:
@@ -67,7 +67,7 @@ def of_parents(task: BackWaveTask) -> str:
         return next(iter(told), "")
     if task.outbox:  # the jobs' database may be away, and only a delivery tells where its job will be
         will_write(task.outbox)
-    found = elsewhere.find([task.after[0].id], [task.outbox] if task.outbox else placement.searched())
+    found = find_shard.find([task.after[0].id], [task.outbox] if task.outbox else placement.searched())
     return next((there for _, there in found), "")
 
 

@@ -24,10 +24,11 @@ from django_backwave.client.payload import shown
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.policy import duration
 from django_backwave.core.states import JobState
-from django_backwave.core.waits import Pacing
+from django_backwave.core.wait_polling import Pacing
 from django_backwave.exceptions import CannotWait, JobCancelled, JobFailed, JobPruned, WaitTimeout
 from django_backwave.logs import get_logger
-from django_backwave.store import pruned, waits
+from django_backwave.store import result_waits
+from django_backwave.store.common import pruned_outcomes
 from django_backwave.store.database import clock
 from django_backwave.store.database.notify import alias_to_listen, cannot_listen
 from django_backwave.store.database.open_transactions import caller_has_transaction
@@ -93,7 +94,7 @@ class _Wait:
         self._handle, self._timeout, self._shell = handle, timeout, shell
         self._id = UUID(handle.id)
         self._state = JobState.READY
-        self._listener: waits.EndListener | None = None
+        self._listener: result_waits.EndListener | None = None
         self._listening = False
         self._over = False
         self._lock = threading.Lock()  # a listener that was begun in a thread may come when all is over
@@ -122,7 +123,7 @@ class _Wait:
                 "none is left for those jobs, and the worker hangs. Use after=, or wait(timeout=...)."
             )
             mistakes.warn("waiting_handler", name, text)
-        hidden = waits.is_hidden(self._using)
+        hidden = result_waits.is_hidden(self._using)
         if hidden and self._timeout is None and self.look() is None:
             raise CannotWait(
                 f"Job {self._handle} is {self._state.label} inside of a test's transaction, where no worker "
@@ -136,7 +137,7 @@ class _Wait:
 
         Raises JobFailed, JobCancelled or JobPruned.
         """
-        state = waits.stand(self._id, using=self._using)
+        state = result_waits.stand(self._id, using=self._using)
         self._state = self._through_outbox() if state is None else state
         return self._ended() if self._state.is_terminal else None
 
@@ -146,7 +147,7 @@ class _Wait:
         if found and not found[1].job_state.is_terminal:
             return JobState.READY
         self._id = UUID(self._handle._arrived().id)
-        if (state := waits.stand(self._id, using=self._using)) is None:
+        if (state := result_waits.stand(self._id, using=self._using)) is None:
             raise self._undelivered(*found) if found else self._pruned()
         return state
 
@@ -174,7 +175,7 @@ class _Wait:
 
     def _pruned(self) -> JobPruned:
         latest, settled_as = _latest(self._handle, self._using)
-        if settled_as is None and pruned.succeeded([self._id], deliveries=False, using=self._using):
+        if settled_as is None and pruned_outcomes.succeeded([self._id], deliveries=False, using=self._using):
             settled_as = JobState.SUCCEEDED
         message = f"There is no job {self._handle} any more: it was pruned, or its enqueue was rolled back."
         if settled_as is not None:
@@ -200,12 +201,12 @@ class _Wait:
         """Try to listen for the end; to be followed by a look, because it may just have come."""
         try:
             if self._listener is None:
-                self._take(waits.EndListener.lent(self._alias or self._using))
-            self._listening = self._listener is not None and waits.mark(self._id, using=self._using)
+                self._take(result_waits.EndListener.lent(self._alias or self._using))
+            self._listening = self._listener is not None and result_waits.mark(self._id, using=self._using)
         except Exception:
             self._lost()
 
-    def _take(self, listener: waits.EndListener | None) -> None:
+    def _take(self, listener: result_waits.EndListener | None) -> None:
         with self._lock:
             if listener is not None and self._over:
                 listener.close()
@@ -244,7 +245,7 @@ class _Wait:
                 loop.remove_reader(listener)
 
     def _hear(
-        self, listener: waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
+        self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
     ) -> None:
         """Set the event once there is something to look at."""
         try:
@@ -279,7 +280,7 @@ def _listening_alias(using: str) -> str | None:
 
 def _latest(handle: JobHandle, using: str) -> tuple[JobHandle | None, JobState | None]:
     """Return the latest generation of a pruned job's key, and how the job itself ended, if that is known."""
-    found = None if handle.key is None else waits.newest(handle.queue, handle.key, using=using)
+    found = None if handle.key is None else result_waits.newest(handle.queue, handle.key, using=using)
     if found is None:
         return None, None
     latest = replace(

@@ -19,11 +19,11 @@ from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, summed, upper_bound
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.attention import without_echoes
 from django_backwave.monitoring.findings import consumers_of
 from django_backwave.monitoring.health import with_kept_dead
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.needs_attention import without_echoes
 from django_backwave.monitoring.reads.lane_waits import Cause
+from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 

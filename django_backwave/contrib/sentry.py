@@ -26,7 +26,7 @@ from django_backwave.client.context import JobContext
 from django_backwave.compat import AnyTask, tasks_logger
 from django_backwave.contrib import tracing
 from django_backwave.core.bridge import MESSAGES, RECEIVE, trace_in
-from django_backwave.worker.untraced import QUIET_TRACE, own_baggage
+from django_backwave.worker.suppress_tracing import QUIET_TRACE, own_baggage
 
 _HEADER = "sentry-trace"
 _PARENT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})(-[01])?")

@@ -23,7 +23,7 @@ class IfFailed(StrEnum):
 #: latch and no end cancels its child, so the order of requeues does not matter.
 HOLD = "hold"
 
-#: The ``if_failed`` that marks a pair as two generations of a key: see ``store/latches/order.py``.
+#: The ``if_failed`` that marks a pair as two generations of a key: see ``store/latches/generation_order.py``.
 ORDER = "order"
 
 #: The values of ``Job.latching``. BLOCKING: children wait for this job. MUST_UNBLOCK: it has ended, and some

@@ -133,7 +133,9 @@ class Gate:
         self.shared, self.has_row = shared, has_row
         self.rate, self.least_fence = numbers.rate, fence_at(at)
         self.held = sum(place.held for place in places)
-        self.kept = 0  # starts reserved for another queue that has asked for its turn; see ``turns.py``
+        self.kept = (
+            0  # starts reserved for another queue that has asked for its turn; see ``gate_rotation.py``
+        )
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
         if rate := self.rate:

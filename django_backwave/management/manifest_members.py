@@ -10,8 +10,8 @@ from inspect import unwrap
 from typing import Any
 
 from django_backwave.client import keys, registry
-from django_backwave.client.arguments.declared import Declared
-from django_backwave.client.arguments.hints import Hint, hints_of
+from django_backwave.client.arguments.declared_classes import Declared
+from django_backwave.client.arguments.type_hints import Hint, hints_of
 from django_backwave.client.jobs import BackWaveTask
 
 #: The value of each member as text, by a name such as ``Colour.RED``.

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from django_backwave.client.arguments import annotated, objects, scalars
+from django_backwave.client.arguments import coercion, objects, scalars
 from django_backwave.client.jobs import BackWaveTask
 
 #: The kinds of values of each parameter that takes anything else than JSON.
@@ -20,14 +20,14 @@ _DECORATED = "(decorated)"
 
 def takes_of(task: BackWaveTask) -> Takes:
     """Return what a job's annotations say that its stored calls have."""
-    shapes = {} if task.json_only else annotated.shapes_of(task)
+    shapes = {} if task.json_only else coercion.shapes_of(task)
     kinds = {name: {_name(task, each) for each in shapes[name].all_kinds(with_keys=False)} for name in shapes}
-    more = [] if annotated.reads_rows(task) else [_DECORATED]
+    more = [] if coercion.reads_rows(task) else [_DECORATED]
     return {name: [*sorted(names), *more] for name, names in kinds.items() if names - {_JSON}}
 
 
 def _name(task: BackWaveTask, kind: Any) -> str:
-    if annotated.is_concrete_model(kind):
+    if coercion.is_concrete_model(kind):
         return f"{_ROW}{kind._meta.label}"
     is_tagged = objects.is_declarable(kind) or scalars.scalar_of(kind)
     return (

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from enum import Enum, Flag
 
-from django_backwave.client.arguments.declared import declared_by
+from django_backwave.client.arguments.declared_classes import declared_by
 from django_backwave.client.arguments.objects import fields_of
 from django_backwave.client.jobs import BackWaveTask
 

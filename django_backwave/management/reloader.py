@@ -22,8 +22,8 @@ from django_backwave.client.discovery import files_at_fault
 from django_backwave.management.project_files import modules_in, own_folders
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.companions import Companions
-from django_backwave.worker.processes.ending import end_process
 from django_backwave.worker.processes.environment import starting_environment
+from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.startup_context import StartupContext
 
 #: The exit code at which the watched process is started again.

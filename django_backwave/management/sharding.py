@@ -11,7 +11,7 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
 from django_backwave.core.user_input import cleaned
-from django_backwave.management.output import EscapingCommand
+from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.store.database.errors import one_line
 
 

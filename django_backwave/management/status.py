@@ -5,7 +5,7 @@ from typing import Any
 
 from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core import bridge
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.features.schedules.reads import Status
@@ -13,7 +13,7 @@ from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import schedules_of
 from django_backwave.monitoring.reads import limits
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.metrics import Figures
 
 #: The longest lanes that are listed.
 MOST_LANES = 20

@@ -14,7 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import ExpressionWrapper, F, OrderBy
 from django.db.models.expressions import Combinable
 
-from django_backwave.base.instants import for_users, to_utc
+from django_backwave.base.timestamps import for_users, to_utc
 from django_backwave.core.jsontext import decode_json, encode_json
 
 # Type checkers know fields as generic in what is set and what is got; at run time they are not.

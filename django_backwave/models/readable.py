@@ -3,7 +3,7 @@
 SQLite takes any value in any column, and MySQL takes dates of zeros. One such value fails a whole query.
 Pages and monitoring read within ``skipping()``, and need no care of their own. What workers and applications
 run skips a row only where it says ``.readable()``, because a key or a parent that seems to be missing could
-let a job run that must not. Workers quarantine unreadable jobs: see ``store/unreadable.py``.
+let a job run that must not. Workers quarantine unreadable jobs: see ``store/common/quarantine.py``.
 """
 
 from __future__ import annotations

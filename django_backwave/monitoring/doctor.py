@@ -6,15 +6,15 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave import conf
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.client import registry
 from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.doctor_checks import Limits, Result, Severity, steps
-from django_backwave.monitoring.doctor_checks.examine import Group, answers, groups
 from django_backwave.monitoring.doctor_checks.results import Unavailable
+from django_backwave.monitoring.doctor_checks.run_checks import Group, answers, groups
 from django_backwave.monitoring.findings import Concern, ask_why
-from django_backwave.monitoring.reads.figures import Bounds, Figures
+from django_backwave.monitoring.reads.metrics import Bounds, Figures
 from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
 

@@ -13,7 +13,7 @@ from django.utils.translation import ngettext
 from django_backwave import conf
 from django_backwave.amqp import receivers
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.wordings import for_sqlite, reason, visible
+from django_backwave.base.why_messages import for_sqlite, reason, visible
 from django_backwave.client import discovery
 from django_backwave.core.bridge import MESSAGES, OUTBOX
 from django_backwave.core.states import CANCELLED, GIVEN_UP, RUNNING
@@ -21,10 +21,10 @@ from django_backwave.core.tally import Span
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import children, limits, locks, verdicts
-from django_backwave.monitoring.reads.figures import MOST_READ, Figures
+from django_backwave.monitoring.reads import limits, locks, stuck_children, wait_verdicts
 from django_backwave.monitoring.reads.key_waits import KeyWait
 from django_backwave.monitoring.reads.lane_waits import Cause, Wait
+from django_backwave.monitoring.reads.metrics import MOST_READ, Figures
 from django_backwave.monitoring.reads.sequences import SequenceWait
 from django_backwave.reasons import Reason
 from django_backwave.store.database.locking import has_row_locks
@@ -114,7 +114,7 @@ def held(figures: Figures) -> Iterator[Concern]:
     """The jobs of each queue that wait for a failed parent."""
     queues = sorted(figures.held_by_failures.by_queue)
     by_cancelled = (
-        children.held(most=MOST_READ, using=figures.using, by=[CANCELLED]).by_queue if queues else {}
+        stuck_children.held(most=MOST_READ, using=figures.using, by=[CANCELLED]).by_queue if queues else {}
     )
     counted = [queue for queue in queues if queue in by_cancelled][:MOST_COUNTED]
     for queue in queues:
@@ -133,7 +133,7 @@ def held(figures: Figures) -> Iterator[Concern]:
             math.inf if count.more else count.value,
             "job",
             {"waits": "held", "queue": queue},
-            partial(children.one_held, queue, using=figures.using),
+            partial(stuck_children.one_held, queue, using=figures.using),
             queue,
             is_echo=queue not in by_cancelled,
             number=count,
@@ -142,10 +142,12 @@ def held(figures: Figures) -> Iterator[Concern]:
 
 def _behind_held(figures: Figures, queue: str) -> Number:
     """Count the jobs that wait for the held jobs of a queue. Without all held jobs it counts none."""
-    held_ids = children.first_held(queue, most=MOST_READ + 1, using=figures.using)
+    held_ids = stuck_children.first_held(queue, most=MOST_READ + 1, using=figures.using)
     if len(held_ids) > MOST_READ:
         return Number(more=True)
-    return children.count_descendants(set(held_ids), have_failed=False, most=MOST_READ, using=figures.using)
+    return stuck_children.count_descendants(
+        set(held_ids), have_failed=False, most=MOST_READ, using=figures.using
+    )
 
 
 def stranded(figures: Figures) -> Iterator[Concern]:
@@ -240,7 +242,9 @@ def late(figures: Figures) -> Iterator[Concern]:
         )
         serving = [] if found.moves else [each for each in figures.workers if each.serves(queue)]
         stalled = figures.movement.stalled if serving else set()
-        if serving and (busy := verdicts.slots_busy(serving, figures.holders, figures.at, stalled=stalled)):
+        if serving and (
+            busy := wait_verdicts.slots_busy(serving, figures.holders, figures.at, stalled=stalled)
+        ):
             found = found._replace(text=f"{found.text} {busy.text}", blocker=busy.values.get("job", ""))
         yield found
     for queue, age in figures.ages_with_paused.items():
@@ -317,7 +321,7 @@ def _unserved(figures: Figures, queue: str, age: float | None) -> Concern:
 def unserved_names(figures: Figures) -> Iterator[Concern]:
     """The names of waiting jobs that no worker of their queue knows."""
     for queue, name in sorted(figures.waiting_names):
-        said = verdicts.unserved(figures.workers, queue, name)
+        said = wait_verdicts.unserved(figures.workers, queue, name)
         excused = queue in figures.paused.queues or name in figures.paused.names
         if said and said.code == "queue-unserved":  # another rule has that, so this is only a further detail
             is_known = any(name in each.names for each in figures.workers)
@@ -367,7 +371,7 @@ def silent(figures: Figures) -> Iterator[Concern]:
 def no_progress(figures: Figures) -> Iterator[Concern]:
     """The running job of each queue and name that has shown no progress for longest, without a time-out."""
     longest: dict[tuple[str, str], Concern] = {}
-    for job, said in verdicts.no_progress(figures.leases, figures.at):
+    for job, said in wait_verdicts.no_progress(figures.leases, figures.at):
         found = _of(said, said.values["seconds"], "lease", example=_the(job.pk), blocker=str(job.pk))
         if found.value >= longest.get(key := (job.queue, job.name), found).value:
             longest[key] = found._replace(queue=job.queue, subject=job.name)
@@ -376,7 +380,7 @@ def no_progress(figures: Figures) -> Iterator[Concern]:
 
 def kept_slots(figures: Figures) -> Iterator[Concern]:
     """The handlers that still run long after their attempts have ended."""
-    for said in verdicts.unleased(figures.workers):
+    for said in wait_verdicts.unleased(figures.workers):
         yield _of(said, said.values["seconds"], "worker", subject=said.values["name"])
 
 

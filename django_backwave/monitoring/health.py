@@ -9,7 +9,7 @@ from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads.backlog import Counts
-from django_backwave.monitoring.reads.figures import TIME_LIMIT, Bounds, Figures
+from django_backwave.monitoring.reads.metrics import TIME_LIMIT, Bounds, Figures
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads.queues import MOST

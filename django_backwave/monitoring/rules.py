@@ -11,8 +11,8 @@ from typing import NamedTuple
 from django_backwave import conf
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads import verdicts
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads import wait_verdicts
+from django_backwave.monitoring.reads.metrics import Figures
 
 #: The highest value that passes, by the name of a threshold or of one rule. A rule without one is not asked.
 type Thresholds = Mapping[str, float]
@@ -110,7 +110,7 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
     if given and (concern.rule in given or name in given):
         return value > threshold_of(concern.rule, given)
     if name in ("max_due_age", "require_served") and concern.rule != "schedule-failing":
-        return value == math.inf or verdicts.is_too_long(concern.queue, value, moves=concern.moves)
+        return value == math.inf or wait_verdicts.is_too_long(concern.queue, value, moves=concern.moves)
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 
 

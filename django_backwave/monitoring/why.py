@@ -15,7 +15,7 @@ from django_backwave.core import celery
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.user_input import cleaned, ids_in
 from django_backwave.reasons import Answer
-from django_backwave.store.database.silence import unless_silent
+from django_backwave.store.database.unresponsive import unless_silent
 
 
 class HasId(Protocol):
@@ -54,7 +54,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
 def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
     """Return the jobs of the Celery tasks whose ids are in a text. Other projects make no query."""
-    from django_backwave.store.tags import tagged_by_value
+    from django_backwave.store.common.tags import tagged_by_value
 
     if not has_celery():
         return set()

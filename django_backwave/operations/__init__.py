@@ -57,7 +57,7 @@ from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
     from django_backwave.models import Pause
-    from django_backwave.store.operate.matching import Slice
+    from django_backwave.store.operate.bulk import Slice
 
 __all__ = [
     "CancelResult",
@@ -196,7 +196,7 @@ def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | No
         >>> again.result.name, again.generation
         ('ENQUEUED', 2)
     """
-    from django_backwave.store.operate import again
+    from django_backwave.store.operate import run_again as again
 
     return _where_they_are(partial(again.run_again, names=discovery.names_of, actor=actor), job_ids, using)
 
@@ -460,12 +460,12 @@ def cancel_matching(
         >>> operations.cancel_matching(queue="mail", actor="ana").counts[operations.CancelResult.CANCELLED]
         2
     """
-    from django_backwave.store.operate import matching
+    from django_backwave.store.operate import bulk
 
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
     using = placement.for_operation(using, "cancel_matching()")
-    only: matching.Sieve = partial(conditions.of_own_lane, lane, using=using) if lane else list
-    step = partial(matching.cancel_step, where, only=only, actor=actor, using=using)
+    only: bulk.Sieve = partial(conditions.of_own_lane, lane, using=using) if lane else list
+    step = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
     for each in conditions.states(state) & TERMINAL:
         _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
     return _explained(_all(step, before, slices), using, queue, name)
@@ -513,12 +513,12 @@ def requeue_matching(
         >>> done.counts[operations.RequeueResult.REQUEUED]
         1
     """
-    from django_backwave.store.operate import matching
+    from django_backwave.store.operate import bulk
 
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
     using = placement.for_operation(using, "requeue_matching()")
     step = partial(
-        matching.requeue_step,
+        bulk.requeue_step,
         where,
         state=_one(state),
         reset_failures=reset_failures,
@@ -572,7 +572,7 @@ def discard_matching(
         >>> done.counts[operations.DiscardResult.DISCARDED]
         1
     """
-    from django_backwave.store.operate import matching
+    from django_backwave.store.operate import bulk
 
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
     if others := conditions.states(state) - GIVEN_UP:
@@ -583,7 +583,7 @@ def discard_matching(
     using = placement.for_operation(using, "discard_matching()")
     note, done = check_note(note), check_done(done)
     step = partial(
-        matching.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
+        bulk.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
     )
     return _explained(_all(step, before, slices), using, queue, name)
 
@@ -592,7 +592,7 @@ def _where_they_are[Result](
     operation: Callable[..., dict[UUID, Result]], job_ids: Iterable[UUID | str], using: str | None
 ) -> ById[Result]:
     """Carry out an operation in the given database, or else in each shard that has some of the jobs."""
-    from django_backwave.store.operate import foreign
+    from django_backwave.store.operate import cross_shard
 
     ids = _ids(job_ids)
     if using or not conf.shards():
@@ -600,7 +600,7 @@ def _where_they_are[Result](
         will_write(using)
         return ById(operation(ids, using=using))
     found = placement.of_jobs(ids)
-    foreign.refuse(found)  # the caller can't know which shards an id leads to
+    cross_shard.refuse(found)  # the caller can't know which shards an id leads to
     return ById(item for alias, its in found.items() for item in operation(its, using=alias).items())
 
 

@@ -38,9 +38,9 @@ def matching(
 ) -> Q:
     """Return the condition that a job matches all that is given. Raises TypeError or ValueError."""
     # Not at the top: ``operations`` may be imported before the models are ready.
-    from django_backwave.monitoring.reads.listed import of_lane
+    from django_backwave.monitoring.reads.job_list import of_lane
+    from django_backwave.store.common.tags import ids_with
     from django_backwave.store.reads.failures import failed_with
-    from django_backwave.store.tags import ids_with
 
     earlier = None if enqueued_before is None else checked_instant(enqueued_before, "enqueued_before")
     numbers = sorted(each.value for each in states(state)) or None

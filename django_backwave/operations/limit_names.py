@@ -6,8 +6,8 @@ from typing import NamedTuple
 from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.limit_routes import can_give
 from django_backwave.core.limits import LimitRule, Numbers, lane_of, limit_of, tenant_of
-from django_backwave.core.routes import can_give
 from django_backwave.core.user_input import cleaned, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger

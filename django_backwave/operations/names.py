@@ -5,7 +5,7 @@ from django_backwave.compat import task_backends
 from django_backwave.core import bridge
 from django_backwave.core.user_input import Name, without_lists
 from django_backwave.logs import get_logger
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
 
@@ -15,9 +15,9 @@ MOST_TRACKS = 900
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
-    workers = monitor.live_workers(using=using)
+    workers = lookups.live_workers(using=using)
     return {
-        *(queue for queue, _ in monitor.ready_tracks(limit=MOST_TRACKS, using=using)),
+        *(queue for queue, _ in lookups.ready_tracks(limit=MOST_TRACKS, using=using)),
         *(queue for worker in workers for queue in without_lists(worker.queues or ())),
         *declared_queues(),
     }
@@ -37,7 +37,7 @@ def declared_queues() -> set[str]:
 def known_names(using: str) -> set[str]:
     """Return the job names that this code or a live worker defines."""
     discovery.discover_if_possible()
-    workers = monitor.live_workers(using=using)
+    workers = lookups.live_workers(using=using)
     return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 
 

@@ -9,11 +9,11 @@ from django_backwave.core.latches import NewLatch
 from django_backwave.core.limits import Grant, Head, LimitSnapshot
 from django_backwave.core.protocol import QueuePosition, Verdict
 from django_backwave.core.work import AttemptKey, NewJob
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult, ScanResult, Started
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, ScanResult, Started
+from django_backwave.store.common.settlements import CompletionResult, Settlement
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.portable import engine as portable
 from django_backwave.store.postgres import engine as postgres
-from django_backwave.store.settlements import CompletionResult, Settlement
 
 
 class SettleAndClaim(Protocol):

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from django_backwave.system.linux import Stat, is_caught, is_unacknowledged, keep_alive, signal_when_cut
-from django_backwave.system.posix_programs import STACK_SIGNAL, UNWIND_SIGNAL, Programs
+from django_backwave.system.posix_subprocesses import STACK_SIGNAL, UNWIND_SIGNAL, Programs
 
 __all__ = [
     "CAN_BATCH",

@@ -21,7 +21,7 @@ from datetime import datetime
 from functools import cache
 from typing import IO, Any
 
-from django_backwave.system.windows_programs import TICK, Life, Memory, Programs, StopEvent, kill
+from django_backwave.system.windows_subprocesses import TICK, Life, Memory, Programs, StopEvent, kill
 
 __all__ = [
     "CAN_BATCH",

@@ -8,14 +8,14 @@ from django_backwave import conf
 from django_backwave.client import hooks
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.driver.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
 from django_backwave.core.outcome import Outcome, timed_out
 from django_backwave.core.protocol import Renewal, Report, StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
-from django_backwave.features.steps.run import StepRunner
+from django_backwave.features.steps.step_runner import StepRunner
 from django_backwave.store.database import clock as store_clock
-from django_backwave.store.heartbeat import renew
+from django_backwave.store.running.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution

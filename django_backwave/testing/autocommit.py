@@ -17,9 +17,9 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.logs import get_logger
-from django_backwave.store.atomic import LAST_BOUNDS
 from django_backwave.store.database.open_transactions import IN_TEST
-from django_backwave.store.postgres.plans import NO_SCANS
+from django_backwave.store.postgres.plan_cache import NO_SCANS
+from django_backwave.store.settle.atomic import LAST_BOUNDS
 
 logger = get_logger("testing")
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Unpack
 
-from django_backwave.amqp import copies, outbound
-from django_backwave.amqp.consuming.calls import call
+from django_backwave.amqp import duplicates, outgoing_validation
+from django_backwave.amqp.consuming.handler_call import call
+from django_backwave.amqp.current_link import Answers, Link
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.links import Answers, Link
 from django_backwave.amqp.receivers import Handler, Receiver, declared
 from django_backwave.amqp.store import inbox
 from django_backwave.base.ids import new_id
@@ -42,7 +42,7 @@ def _as_received(message: Outbound) -> Message:
         name: value for name, value in message._asdict().items() if name in Message.__dataclass_fields__
     }
     fields["headers"] = dict(message.headers or {})
-    return Message(raw=outbound.data_of(message), **fields)
+    return Message(raw=outgoing_validation.data_of(message), **fields)
 
 
 def receive(
@@ -54,7 +54,7 @@ def receive(
     routing_key: str | None = None,
     app_id: str = "",
     timestamp: datetime | None = None,
-    **properties: Unpack[outbound.Properties],
+    **properties: Unpack[outgoing_validation.Properties],
 ) -> bool:
     """Apply a message as a consumer does, without a broker; return False if it was a copy.
 
@@ -78,7 +78,7 @@ def receive(
         >>> receive(book, {"order": 7}, id="payment-1"), receive(book, {"order": 7}, id="payment-1")
         (True, False)
     """
-    receiver, shared = _receiver(handler), outbound.properties(properties)
+    receiver, shared = _receiver(handler), outgoing_validation.properties(properties)
     where = (
         str(new_id() if id is None else id),
         exchange,
@@ -87,7 +87,7 @@ def receive(
     if isinstance(body, bytes):  # unchecked, as from any sender
         sent = Outbound(*where, b64encode(body).decode(), base64=True, **shared)
     else:
-        sent = outbound.checked(*where, body, shared)
+        sent = outgoing_validation.checked(*where, body, shared)
     message = replace(_as_received(sent), app_id=app_id, timestamp=timestamp)
     id, using, digest = receiver.id_of(message), receiver.database, message.digest()
     row = receiver.received_id(id)
@@ -95,7 +95,7 @@ def receive(
         if new:
             call(receiver, message, id, hooks.around())
         else:
-            copies.record(receiver.queue, [copies.Copy(id, row, digest)], using=using)
+            duplicates.record(receiver.queue, [duplicates.Copy(id, row, digest)], using=using)
     return bool(new)
 
 

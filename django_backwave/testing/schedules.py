@@ -5,14 +5,14 @@ from contextlib import ExitStack
 from datetime import datetime, timedelta
 
 from django_backwave import shards
+from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import discover_once, task_of
-from django_backwave.client.lookup import backend_for
 from django_backwave.client.results import JobResult
 from django_backwave.conf import jobs_database
 from django_backwave.core.keys import Admission
 from django_backwave.features.schedules.declared import declared, find, shard_of
-from django_backwave.features.schedules.schedule import Schedule
-from django_backwave.features.schedules.timetable import Look, Timetable
+from django_backwave.features.schedules.definition import Schedule
+from django_backwave.features.schedules.due_schedules import Look, Timetable
 from django_backwave.testing import clock
 from django_backwave.testing.running import end_of, run_jobs
 

@@ -15,7 +15,7 @@ from django_backwave.core.user_input import misread_warning
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import problems
 from django_backwave.monitoring.rules import thresholds_of
-from django_backwave.views.endpoints import endpoint
+from django_backwave.views.common import endpoint
 
 logger = get_logger("monitoring")
 

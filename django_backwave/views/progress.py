@@ -16,7 +16,7 @@ from django_backwave.client.notes import Progress
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import GIVEN_UP, PENDING, JobState
 from django_backwave.models import Job
-from django_backwave.views.endpoints import endpoint
+from django_backwave.views.common import endpoint
 
 #: How long an address works.
 VALID_FOR = timedelta(days=1)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from django_backwave.store.sweeps import Finder
+from django_backwave.store.maintenance.sweep_precheck import Finder
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched

@@ -1,4 +1,4 @@
-"""Notices that the database's clock may have been ahead, and then has ``store/rewind.py`` correct the rows.
+"""Notices that the database's clock may have been ahead, and then has ``store/maintenance/clock_rewind.py`` correct the rows.
 
 That reads all pending jobs, so it happens only after a sign: the clock has gone back since the last sweep, or
 the worker has not watched it for a while, as before its start and during an outage.
@@ -8,7 +8,7 @@ import logging
 import math
 from datetime import datetime
 
-from django_backwave.store.rewind import Rewinder
+from django_backwave.store.maintenance.clock_rewind import Rewinder
 from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 

@@ -14,7 +14,7 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.driver.dispatch import lanes_of
 from django_backwave.core.limits import limit_of
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.limits import declarations, gates, lanes
 from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock

@@ -27,23 +27,23 @@ from django_backwave.core.protocol import (
     StoreCommand,
     Woken,
 )
-from django_backwave.store.claim import claim, scan
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.claim.claim import claim, scan
+from django_backwave.store.claim.release import holds_unknown, release_unknown
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.engines import engine
 from django_backwave.store.reads.drain import left_undone
-from django_backwave.store.release import holds_unknown, release_unknown
-from django_backwave.store.settle import settle, settle_and_claim
+from django_backwave.store.settle.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
-from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
-from django_backwave.worker.database.replacing import after_error, tidy
+from django_backwave.worker.database.reconnect import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.lanes import Lanes
+from django_backwave.worker.maintenance import Chores
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 

@@ -7,7 +7,7 @@ from django_backwave import system
 from django_backwave.core.protocol import StopRequested
 from django_backwave.logs import get_logger
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.store.database.silence import cut
+from django_backwave.store.database.unresponsive import cut
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import keepalives

@@ -5,8 +5,8 @@ import pytest
 from django_backwave import JobState, operations
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.models import Job, Pause
-from django_backwave.store.expire import expire
-from django_backwave.store.operate import matching
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.operate import bulk
 from tests.admin.conftest import told, url
 from tests.factories import NOW, claimed, lapsed, ready, report, row, send
 
@@ -103,9 +103,9 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
     wanted, other = dead("shop.Timeout"), dead("shop.Declined")
     for _ in range(10):
         ready()
-    monkeypatch.setattr(matching, "WINDOW", 3)
-    monkeypatch.setattr(matching, "MOST_WINDOWS", 1)
-    monkeypatch.setattr("django_backwave.admin.jobs.matching.LOOKS", 1)
+    monkeypatch.setattr(bulk, "WINDOW", 3)
+    monkeypatch.setattr(bulk, "MOST_WINDOWS", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.LOOKS", 1)
     address = url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 
     asked = superuser.get(address).context

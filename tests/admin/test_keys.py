@@ -14,15 +14,15 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave.admin import KeyAdmin
 from django_backwave.admin.common import filters
-from django_backwave.admin.jobs import keyed
+from django_backwave.admin.jobs import key_panel
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
-from django_backwave.store import keys
+from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.operate import actions
 from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
 from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
 from tests.store.latches.support import one
-from tests.store.test_again import keyed as generation
+from tests.store.operate.test_run_again import keyed as generation
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -197,7 +197,7 @@ def test_a_job_without_a_key_says_nothing_of_it(superuser):
 
 
 def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatch):
-    monkeypatch.setattr(keyed, "MOST", 2)
+    monkeypatch.setattr(key_panel, "MOST", 2)
     jobs = [generation() for _ in range(3)]
 
     key, text = page_of(superuser, jobs[0])
@@ -557,7 +557,7 @@ def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser
 
 
 def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.matching.LOOKS", 0)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.LOOKS", 0)
     generation(state=JobState.DEAD_LETTERED), generation()
 
     page = submit(superuser, ask_for_all(superuser))
@@ -575,7 +575,7 @@ def test_run_again_warns_of_an_old_generation_too(superuser):
 
 
 def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.outdated.MOST", 2)
+    monkeypatch.setattr("django_backwave.admin.jobs.outdated_generations.MOST", 2)
     for key in "abc":
         generation(key, state=JobState.DEAD_LETTERED)
         Job.objects.filter(pk=generation(key).pk).delete()

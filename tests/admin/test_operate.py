@@ -17,13 +17,13 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.test import Client, override_settings
 
-from django_backwave.admin.jobs import matching as pages
+from django_backwave.admin.jobs import bulk_operations as pages
 from django_backwave.admin.jobs.operations import CANCEL
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
-from django_backwave.store.operate import matching, pause
+from django_backwave.store.operate import bulk, pause
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import after, claimed, contents, ready, row
 
@@ -355,7 +355,7 @@ def test_another_database_and_another_language(superuser):
 
 @pytest.fixture
 def small(monkeypatch):
-    monkeypatch.setattr(matching, "SLICE", 2)
+    monkeypatch.setattr(bulk, "SLICE", 2)
     monkeypatch.setattr(pages, "SLICES", 2)
 
 
@@ -397,7 +397,7 @@ def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
     assert "<strong>3 jobs</strong>" in page
     assert "Name contains" in page
     assert "No filter is set" in superuser.get(url("job", "matching_cancel")).content.decode()
-    monkeypatch.setattr(matching, "MOST_COUNTED", 2)
+    monkeypatch.setattr(bulk, "MOST_COUNTED", 2)
     page = superuser.get(url("job", "matching_cancel") + "?queue=mail").content.decode()
     assert "At least 2 jobs" in page
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 0
@@ -518,8 +518,8 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
             raise ZeroDivisionError
         return cancel_step(*args, **options)
 
-    cancel_step = matching.cancel_step
-    monkeypatch.setattr(matching, "cancel_step", second_fails)
+    cancel_step = bulk.cancel_step
+    monkeypatch.setattr(bulk, "cancel_step", second_fails)
     settings = connections["default"].settings_dict
     try:
         settings["ATOMIC_REQUESTS"] = True
@@ -534,7 +534,7 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
 @pytest.mark.parametrize("version", [(10, 11, 4), (10, 11, 5), (11, 0, 2), (11, 0, 3)])
 def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch, version):
     server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
-    monkeypatch.setattr("django_backwave.admin.jobs.matching.connections", {"default": server})
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.connections", {"default": server})
 
     page = superuser.get(url("job", "matching_cancel"), {"queue": "default"})
 

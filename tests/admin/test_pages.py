@@ -15,9 +15,9 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Worker
-from django_backwave.store.expire import expire
-from django_backwave.store.heartbeat import announce
+from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
+from django_backwave.store.running.heartbeat import announce
 from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
 from tests.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
 from tests.factories import report as report_of

@@ -158,7 +158,7 @@ def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
 
 
 def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.walks.MOST_TRACKS", 3)
+    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MOST_TRACKS", 3)
 
     there, _ = walk(superuser, "?state=ready")
 

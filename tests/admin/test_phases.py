@@ -10,7 +10,7 @@ from django_backwave import JobState
 from django_backwave.admin import JobAdmin
 from django_backwave.core.outcome import ErrorInfo, Failed, Snoozed, Unroutable
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import listed
+from django_backwave.monitoring.reads import job_list
 from tests.admin.conftest import url
 from tests.factories import after, claimed, ready, report, row, send
 
@@ -51,8 +51,8 @@ def shown(client, **query):
 
 @pytest.mark.parametrize("most_tracks", [60, 1], ids=["few queues", "many queues"])
 def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks):
-    monkeypatch.setattr(listed, "MOST_TRACKS", most_tracks)
-    monkeypatch.setattr("django_backwave.admin.jobs.walks.MOST_TRACKS", most_tracks)
+    monkeypatch.setattr(job_list, "MOST_TRACKS", most_tracks)
+    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MOST_TRACKS", most_tracks)
     claimed()
 
     assert tabs(viewer) == ["2", "3", "4"]
@@ -77,8 +77,8 @@ def test_all_jobs_become_due_in_time(viewer, jobs, clock):
 
 
 def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
-    monkeypatch.setattr(listed, "MOST_COUNTED", 2)
-    monkeypatch.setattr(listed, "MOST_SEEN", 2)
+    monkeypatch.setattr(job_list, "MOST_COUNTED", 2)
+    monkeypatch.setattr(job_list, "MOST_SEEN", 2)
     ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready(queue="a")
     for _ in range(5):
         ready(queue="a", run_after=after(3600))

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_backwave import Snooze, job
-from django_backwave.admin.common import features
+from django_backwave.admin.common import used_features
 from django_backwave.admin.jobs.tracebacks import shortened
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
@@ -113,5 +113,5 @@ def test_the_menu_is_whole_if_the_tables_cannot_be_read(superuser, monkeypatch):
     def locked(*_):
         raise OperationalError("database is locked")
 
-    monkeypatch.setattr(features, "time_limit", locked)
+    monkeypatch.setattr(used_features, "time_limit", locked)
     assert {"Keys", "Limits", "Schedules"} <= set(menu(superuser))

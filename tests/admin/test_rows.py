@@ -12,11 +12,11 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_backwave import JobState, operations
-from django_backwave.admin.jobs import walks
-from django_backwave.admin.jobs.rows import arguments_line
+from django_backwave.admin.jobs import index_choice
+from django_backwave.admin.jobs.list_cells import arguments_line
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
-from django_backwave.monitoring.reads import listed as reads
+from django_backwave.monitoring.reads import job_list as reads
 from tests.admin.conftest import SECRETS, VIEWS, but_for_retries, secretive, staff, told, url
 from tests.admin.test_operate import form_of
 from tests.factories import after, ready
@@ -150,7 +150,7 @@ def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
     hints = told(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
     assert [hint[:6] for hint in hints] == ["No rec", "No job"]
     monkeypatch.setattr(reads, "MOST_SEEN", 1)
-    monkeypatch.setattr("django_backwave.monitoring.reads.listed.MOST_TRACKS", 1)
+    monkeypatch.setattr("django_backwave.monitoring.reads.job_list.MOST_TRACKS", 1)
     assert re.search(r"1 waiting [01]\+ due", words(superuser.get(JOBS)))
 
 
@@ -173,7 +173,7 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
 
 
 def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, monkeypatch):
-    monkeypatch.setattr(walks, "MOST_WAITING", 2)
+    monkeypatch.setattr(index_choice, "MOST_WAITING", 2)
     jobs = [in_lane("mail/a") for _ in range(4)]
 
     response = viewer.get(JOBS, {"waits": "limited"})
@@ -280,8 +280,8 @@ def test_ticked_jobs_are_discarded_after_a_question(canceller):
 
 
 def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
-    monkeypatch.setattr("django_backwave.admin.jobs.matching.SLICES", 1)
-    monkeypatch.setattr("django_backwave.store.operate.matching.SLICE", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.SLICES", 1)
+    monkeypatch.setattr("django_backwave.store.operate.bulk.SLICE", 1)
     dead(), clock.advance(seconds=1), dead(), clock.advance(seconds=1)
     address = url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"
     form = form_of(superuser.get(address))

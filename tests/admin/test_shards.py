@@ -30,7 +30,7 @@ from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Limit, Pause
-from django_backwave.store.database import silence
+from django_backwave.store.database import unresponsive
 from tests.admin import by_hand, test_enqueue
 from tests.admin.conftest import staff, told
 from tests.admin.test_schedules import opened, save
@@ -372,8 +372,8 @@ def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
 def broken(request, monkeypatch):
     """Make "other" a PostgreSQL server that refuses connections, or takes them and says nothing."""
     pytest.importorskip("psycopg")
-    monkeypatch.setattr(silence, "ANSWER_IN", 1.0)
-    monkeypatch.setattr(silence, "_probes", {})
+    monkeypatch.setattr(unresponsive, "ANSWER_IN", 1.0)
+    monkeypatch.setattr(unresponsive, "_probes", {})
     with socket.socket() as server, ExitStack() as stack:
         server.bind(("127.0.0.1", 0))
         if request.param == "silent":

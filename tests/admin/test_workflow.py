@@ -7,7 +7,7 @@ import pytest
 from django.contrib import admin
 
 from django_backwave.admin import JobAdmin
-from django_backwave.admin.jobs import latches
+from django_backwave.admin.jobs import workflow_diagram
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import workflow
@@ -70,7 +70,7 @@ def test_each_job_shows_the_whole_with_failures_first(viewer):
 
 @pytest.mark.parametrize("side", ["parent", "child"])
 def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkeypatch, side):
-    monkeypatch.setattr(latches, "MOST_IDS", 2)
+    monkeypatch.setattr(workflow_diagram, "MOST_IDS", 2)
     siblings = many(4, one() if side == "parent" else None)
     if side == "child":
         one(siblings)
@@ -130,7 +130,7 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
 
 @pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
 def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
-    monkeypatch.setattr("django_backwave.admin.jobs.latches.MOST_IDS", most_ids)
+    monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MOST_IDS", most_ids)
     [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
     parts = change(many(6, fetch), name="resize")
     change(parts[:2], due_at="2999-01-01 00:00Z")

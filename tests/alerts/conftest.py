@@ -3,7 +3,7 @@
 import pytest
 from django.core.management import call_command
 
-from django_backwave.alerts.look import look
+from django_backwave.alerts.poll import look
 from tests.monitoring.why.support import serve
 
 

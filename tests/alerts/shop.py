@@ -15,7 +15,8 @@ from django_backwave.core.tally import Kind, minute_of
 from django_backwave.features.schedules import declared
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
-from django_backwave.store import heartbeat, tally
+from django_backwave.store import tally
+from django_backwave.store.running import heartbeat
 from django_backwave.testing.loop import _Worker
 from tests.features.schedules.support import keeper, look
 from tests.monitoring.why.support import serve

@@ -19,14 +19,14 @@ from django.db.models import TextChoices
 from django.utils.log import AdminEmailHandler
 
 from django_backwave import operations
-from django_backwave.alerts import job_mails, look, store
+from django_backwave.alerts import poll, store, suppress_error_mails
 from django_backwave.amqp import receivers
 from django_backwave.checks import check_alerts, check_settings
 from django_backwave.compat import tasks_logger
 from django_backwave.core.latches import BLOCKING, HOLD
 from django_backwave.models import Alert, Job, Latch
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.reads import figures
+from django_backwave.monitoring.reads import metrics
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo
 from tests.docs.blocks import DOCS, blocks
@@ -102,7 +102,7 @@ def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
 
 
 def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
-    monkeypatch.setattr(figures, "MOST_READ", 1)
+    monkeypatch.setattr(metrics, "MOST_READ", 1)
     dead()
     inbox.minutes()
     dead("KeyError", now=clock.now)
@@ -267,7 +267,7 @@ def test_a_drain_reports_a_queue_that_it_has_left_alone(inbox, clock):
     ready(queue="mail")
     clock.advance(seconds=600)
 
-    look.look(after_drain=True)
+    poll.look(after_drain=True)
 
     assert [each.subject for each in inbox.taken()] == ["BackWave: No live worker serves the queue mail."]
 
@@ -313,7 +313,7 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
         raise SystemExit if fault == "exits" else ConnectionError
 
     inbox.before, job_id = fail, dead()
-    with mock.patch.object(look, "CALL_TIMEOUT", 0.05), pytest.raises(CommandError, match="alert_failed"):
+    with mock.patch.object(poll, "CALL_TIMEOUT", 0.05), pytest.raises(CommandError, match="alert_failed"):
         inbox.cron()
     over.set()
     operations.discard([job_id])
@@ -422,7 +422,7 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
     ours, handler = logging.getLogger("django_backwave.worker"), QueueHandler(Queue())
     handler.listener = QueueListener(handler.queue, AdminEmailHandler())
     monkeypatch.setattr(ours, "handlers", [handler])
-    job_mails.hold_back()
+    suppress_error_mails.hold_back()
 
     ours.error("action=lease_expired job=%s", 1)
     ours.error("action=worker_broken")

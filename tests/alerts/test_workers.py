@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from django_backwave import JobState
-from django_backwave.alerts.look import look
+from django_backwave.alerts.poll import look
 from django_backwave.models import Alert, Job
 from tests import processes
 from tests.alerts import jobs

@@ -8,7 +8,7 @@ from uuid import uuid4
 from django.db import connection
 
 from django_backwave import job
-from django_backwave.amqp import links, on_message
+from django_backwave.amqp import current_link, on_message
 from django_backwave.amqp.consuming import applier
 from tests.app.models import Entry
 from tests.processes import wait_until
@@ -49,7 +49,7 @@ def link_in_a_fork():
     """Return whether the worker has a real link, and whether a child of it has."""
 
     def is_real():
-        return type(links.current()) is not links.Link
+        return type(current_link.current()) is not current_link.Link
 
     if (child := os.fork()) == 0:
         os._exit(is_real())

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pika
 
-from django_backwave.amqp.broker import Broker
-from django_backwave.amqp.rabbit.survey import survey
+from django_backwave.amqp.broker_settings import Broker
+from django_backwave.amqp.rabbit.queue_inspection import survey
 from django_backwave.exceptions import BrokerUnavailable
 from tests.ports import free_port
 from tests.processes import PATIENCE, wait_until

@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Received
-from django_backwave.monitoring.bridge import _of_the_broker
+from django_backwave.monitoring.bridge_checks import _of_the_broker
 from tests.amqp.support import (
     FULL,
     WITH_BROKER,

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave import rabbitmq_from_url
-from django_backwave.amqp import Message, apublish, content, outbound, publish, publish_many
-from django_backwave.amqp.broker import configured
+from django_backwave.amqp import Message, apublish, content, outgoing_validation, publish, publish_many
+from django_backwave.amqp.broker_settings import configured
 from django_backwave.amqp.incoming import as_instant
 from django_backwave.checks.rabbitmq import check_rabbitmq
 from django_backwave.exceptions import InvalidMessage
@@ -131,7 +131,7 @@ def test_any_message_is_read_or_raises_a_value_error(raw, content_type, encoding
 )
 def test_json_arrives_as_it_was_published(text, charset, encoding):
     declared = {"content_type": f"application/json; charset={charset}", "content_encoding": encoding}
-    raw = outbound.data_of(outbound.checked("id", "", "", [text], declared))
+    raw = outgoing_validation.data_of(outgoing_validation.checked("id", "", "", [text], declared))
     assert Message(raw=raw, **declared).body == [text]
 
 
@@ -141,7 +141,9 @@ def test_json_arrives_as_it_was_published(text, charset, encoding):
 def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, charset, caplog, monkeypatch):
     content_type = f"{TYPE}; charset={charset}"
     with monkeypatch.context() as former:
-        former.setattr(outbound, "_body", lambda body, *_: {"body": body})  # 0.2 did not look at the charset
+        former.setattr(
+            outgoing_validation, "_body", lambda body, *_: {"body": body}
+        )  # 0.2 did not look at the charset
         message_id = publish("", "a", "5 €", content_type=content_type, sequence=sequence)
     publish("", "a", "next", content_type=TYPE, sequence=sequence)
 

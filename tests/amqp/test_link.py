@@ -9,11 +9,11 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 
-from django_backwave.amqp import links
-from django_backwave.amqp.broker import configured
+from django_backwave.amqp import current_link
+from django_backwave.amqp.broker_settings import configured
 from django_backwave.amqp.rabbit import sender
 from django_backwave.amqp.rabbit.intake import Intake
-from django_backwave.amqp.rabbit.survey import survey
+from django_backwave.amqp.rabbit.queue_inspection import survey
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from tests.amqp.support import WITH_BROKER
@@ -33,7 +33,7 @@ def opened(rabbit, settings, monkeypatch):
     @contextmanager
     def open(**changes):
         settings.BACKWAVE = {"RABBITMQ": rabbit.setting | changes}
-        with links.in_use(link := links.from_settings(bool)):
+        with current_link.in_use(link := current_link.from_settings(bool)):
             link.open(wait=PATIENCE)
             yield link
         assert not link.sender.thread.is_alive()

@@ -12,7 +12,7 @@ from django.views.debug import SafeExceptionReporterFilter
 
 from django_backwave import why
 from django_backwave.amqp import publish
-from django_backwave.amqp.broker import configured
+from django_backwave.amqp.broker_settings import configured
 from django_backwave.checks import check_handlers, check_rabbitmq
 from django_backwave.checks.rabbitmq import misfits
 from django_backwave.core.bridge import FLUSH, PUBLISH

@@ -24,7 +24,7 @@ from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
 from django_backwave.models import Job, Received
-from django_backwave.store import retention
+from django_backwave.store.maintenance import retention
 from django_backwave.testing import receive, run_jobs
 from django_backwave.worker import clock as worker_clock
 from tests.amqp.support import Delivery, delivery, effects

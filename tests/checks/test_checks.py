@@ -14,8 +14,8 @@ from django_backwave import Step, conf, job
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
+from django_backwave.client.backend_lookup import OURS
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.lookup import OURS
 
 pytestmark = pytest.mark.rest
 

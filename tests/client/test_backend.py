@@ -20,8 +20,8 @@ from django_backwave import (
     enqueue_many,
 )
 from django_backwave.client import results as results_module
+from django_backwave.client.backend_lookup import OURS
 from django_backwave.client.jobs import aenqueue_many
-from django_backwave.client.lookup import OURS
 from django_backwave.compat import (
     TASKS_PACKAGE,
     InvalidTask,

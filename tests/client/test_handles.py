@@ -10,8 +10,8 @@ from django.core.signing import Signer, dumps
 from django.db import connection
 
 from django_backwave import JobHandle, job
+from django_backwave.client.backend_lookup import first_of_ours
 from django_backwave.client.handles import SALT
-from django_backwave.client.lookup import first_of_ours
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import BackWaveError, InvalidHandle, SchemaMismatch
 from django_backwave.models import Job

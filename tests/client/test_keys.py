@@ -15,8 +15,8 @@ from django.test import Client
 from django.urls import path
 
 from django_backwave import JobState, enqueue_many, job
+from django_backwave.client.backend_lookup import OURS
 from django_backwave.client.jobs import BackWaveTask, aenqueue_many
-from django_backwave.client.lookup import OURS
 from django_backwave.compat import task_enqueued
 from django_backwave.core.keys import OnConflict, Window
 from django_backwave.exceptions import (
@@ -29,7 +29,7 @@ from django_backwave.exceptions import (
     KeyConflict,
 )
 from django_backwave.models import Job, Key
-from django_backwave.store.retention import prune
+from django_backwave.store.maintenance.retention import prune
 from tests.api import handlers
 from tests.client import keyed
 from tests.factories import WORKER, claim, report, send
@@ -331,11 +331,11 @@ def test_a_pruned_generation_is_still_told():
 
 def test_a_job_that_is_pruned_while_it_is_looked_at_is_told_as_it_ended(monkeypatch):
     """Between the answer of the store and the reading of the row."""
-    from django_backwave.store.reads import monitor
+    from django_backwave.store.reads import lookups
 
     first = send_receipt.using(key="k").enqueue(7)
     settle_next()
-    monkeypatch.setattr(monitor, "find_all", lambda *_, **__: {})
+    monkeypatch.setattr(lookups, "find_all", lambda *_, **__: {})
 
     again = send_receipt.using(key="k").enqueue(7)
 

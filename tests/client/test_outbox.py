@@ -23,7 +23,7 @@ from django_backwave import (
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned, WaitTimeout
-from django_backwave.management.database import usable_database
+from django_backwave.management.database_check import usable_database
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.amqp.support import Crash, echo, end_leases, run, wait_until_done, worker

@@ -19,8 +19,8 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Attempt, Job, Latch
-from django_backwave.store import retention
 from django_backwave.store.database import clock as store_clock
+from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.amqp.support import echo, run, wait_until_done, worker
 from tests.factories import NOW

@@ -35,9 +35,9 @@ from django_backwave.exceptions import (
     OperationExpired,
 )
 from django_backwave.models import Job
-from django_backwave.store import enqueue as door
 from django_backwave.store.database.errors import in_doubt
 from django_backwave.store.database.transactions import is_durable
+from django_backwave.store.enqueue import enqueue as door
 from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.app.models import Entry
@@ -506,7 +506,7 @@ def test_an_error_after_the_write_does_not_say_that_it_was_not_applied(monkeypat
         raise OperationalError("the connection is gone")
 
     handlers.send_receipt.using(key="k").enqueue(7)
-    monkeypatch.setattr("django_backwave.store.reads.monitor.find_all", broken)
+    monkeypatch.setattr("django_backwave.store.reads.lookups.find_all", broken)
     with pytest.raises(EnqueueOutcomeUnknown):
         handlers.send_receipt.using(key="k", on_conflict="replace").enqueue(8)
 

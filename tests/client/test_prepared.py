@@ -20,7 +20,7 @@ from django_backwave.exceptions import (
     OperationExpired,
 )
 from django_backwave.models import Job, Operation
-from django_backwave.store import retention
+from django_backwave.store.maintenance import retention
 from django_backwave.testing.clock import virtual_clock
 from tests.api import handlers
 from tests.factories import WORKER, claim, report, send

@@ -10,7 +10,7 @@ from django.db import transaction
 from django_backwave import aenqueue_many, enqueue_many
 from django_backwave.client import hooks
 from django_backwave.models import Job
-from django_backwave.store import enqueue
+from django_backwave.store.enqueue import enqueue
 from tests.api.handlers import echo
 from tests.processes import PATIENCE
 

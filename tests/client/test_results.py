@@ -18,9 +18,9 @@ from django_backwave.core.protocol import Report
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.models import Job
 from django_backwave.store.database.clock import after, read
-from django_backwave.store.expire import expire
+from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
-from django_backwave.store.settle import settle
+from django_backwave.store.settle.settle import settle
 from tests.api import handlers
 from tests.factories import claim, ready
 

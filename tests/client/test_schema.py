@@ -13,7 +13,7 @@ from django.urls import reverse
 from django_backwave import enqueue_many, job, operations
 from django_backwave.base.ids import new_id
 from django_backwave.client import registry
-from django_backwave.client.lookup import first_of_ours
+from django_backwave.client.backend_lookup import first_of_ours
 from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import Succeeded

@@ -16,7 +16,7 @@ from django_backwave import JobHandle, JobState
 from django_backwave.base.ids import new_id
 from django_backwave.client import waits as waiting
 from django_backwave.client.waits import Shell
-from django_backwave.core import waits as patience
+from django_backwave.core import wait_polling as patience
 from django_backwave.core.outcome import Succeeded, Unroutable
 from django_backwave.exceptions import (
     BackWaveError,
@@ -29,10 +29,10 @@ from django_backwave.exceptions import (
     WaitTimeout,
 )
 from django_backwave.models import Job, Key
-from django_backwave.store import waits as awaited
+from django_backwave.store import result_waits as awaited
 from django_backwave.store.database.clock import after, read
-from django_backwave.store.expire import expire
-from django_backwave.store.retention import prune
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.maintenance.retention import prune
 from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.app.jobs import add

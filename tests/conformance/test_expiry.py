@@ -7,7 +7,7 @@ import pytest
 from django_backwave.core.outcome import Released
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.expire import expire_waiting
+from django_backwave.store.maintenance.expire import expire_waiting
 from django_backwave.store.operate.actions import requeue
 from tests import factories
 from tests.factories import LEASE, NOW, WORKER, after, claimed, outcomes, ready, report, row, send

@@ -12,9 +12,9 @@ from django_backwave.core.outcome import Released, Snoozed
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Job
+from django_backwave.store.claim.release import release_unknown
 from django_backwave.store.database.clock import after as later
-from django_backwave.store.expire import expire
-from django_backwave.store.release import release_unknown
+from django_backwave.store.maintenance.expire import expire
 from tests.factories import (
     FAILED,
     LEASE,

@@ -9,7 +9,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.expire import expire
+from django_backwave.store.maintenance.expire import expire
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claim, claimed, ready, row
 from tests.processes import journal, wait_until
 from tests.store.races import locked, race, together

@@ -10,9 +10,9 @@ from django_backwave.core.outcome import Released, Snoozed, TimedOut, Unroutable
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.expire import expire
+from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.release import release_unknown
 from tests.factories import (
     ERROR,
     FAILED,

@@ -10,8 +10,8 @@ from django.db import connection
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.atomic import CompletionState, LeaseGone, completing
-from django_backwave.store.expire import expire
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.settle.atomic import CompletionState, LeaseGone, completing
 from tests.app.models import Entry
 from tests.factories import (
     LEASE,

@@ -9,8 +9,8 @@ import pytest
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.expire import expire
-from django_backwave.store.heartbeat import renew
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.running.heartbeat import renew
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, reclaimed
 from tests.worker import support
 from tests.worker.support import Held, outcomes, read, started, wait_for_state, worker

@@ -11,10 +11,10 @@ from django.db import connection, transaction
 from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import scan
+from django_backwave.store.claim.claim import scan
 from django_backwave.store.database import clock
-from django_backwave.store.expire import expire
-from django_backwave.store.heartbeat import renew
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.running.heartbeat import renew
 from tests.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send
 from tests.processes import wait_until
 from tests.store.races import locked

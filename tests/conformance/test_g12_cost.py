@@ -8,8 +8,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import scan
-from django_backwave.store.expire import expire
+from django_backwave.store.claim.claim import scan
+from django_backwave.store.maintenance.expire import expire
 from tests.conformance.meter import gather_statistics, work
 from tests.factories import FAILED, LEASE, NOW, WORKER, after, claim, claimed, new_job, ready, report, send
 

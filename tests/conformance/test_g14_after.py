@@ -8,11 +8,11 @@ from django_backwave import JobState, operations
 from django_backwave.core.latches import Parent
 from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.models import Job, Latch
-from django_backwave.store.claim_types import ClaimRequest
-from django_backwave.store.enqueue import insert_children
-from django_backwave.store.heartbeat import renew
-from django_backwave.store.latches import shut, unblock
-from django_backwave.store.settle import settle_and_claim
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.latches import add, unblock
+from django_backwave.store.running.heartbeat import renew
+from django_backwave.store.settle.settle import settle_and_claim
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
 from tests.store.latches.handlers import atomic_step
@@ -143,7 +143,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
     job = start(one())
     child = new_job(after=(Parent(job.job_id),))
     if just_claimed:
-        monkeypatch.setattr(shut, "_read_parents", lambda *_: ({job.job_id: JobState.READY}, {}))
+        monkeypatch.setattr(add, "_read_parents", lambda *_: ({job.job_id: JobState.READY}, {}))
 
     with second_connection() as view, transaction.atomic(using=view):
         insert_children([child], using=view)

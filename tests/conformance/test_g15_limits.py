@@ -9,8 +9,8 @@ from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import Released, Snoozed
 from django_backwave.core.protocol import Verdict
 from django_backwave.models import Job, Limit, Place
-from django_backwave.store.expire import expire, expire_waiting
 from django_backwave.store.limits import gates
+from django_backwave.store.maintenance.expire import expire, expire_waiting
 from tests.factories import FAILED, LEASE, SUCCEEDED, after, ready, row, second_connection
 from tests.store.latches.support import FATAL, end, finish, now, one, states, sweep
 from tests.store.limits.handlers import alone, both, export, free, pull, push, resize, text

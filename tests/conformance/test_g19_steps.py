@@ -13,7 +13,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store.heartbeat import renew
+from django_backwave.store.running.heartbeat import renew
 from tests.factories import (
     LEASE,
     NOW,

@@ -21,7 +21,7 @@ from django_backwave.compat import (
     task_finished,
     task_started,
 )
-from django_backwave.store.settle import settle
+from django_backwave.store.settle.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution

@@ -1,7 +1,7 @@
 """All that the package patches in other libraries, and their undocumented names that it relies on.
 
 A test of this file fails when a new version of a library has dropped one. Celery's are in
-``contrib/celery/private.py``, and each worker tries those at its start.
+``contrib/celery/private_api.py``, and each worker tries those at its start.
 """
 
 import ast

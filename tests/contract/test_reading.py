@@ -25,9 +25,9 @@ from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.exceptions import TimedOut as TimedOutError
 from django_backwave.models import Job
 from django_backwave.store.database.clock import after, read
-from django_backwave.store.expire import expire
+from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
-from django_backwave.store.settle import settle
+from django_backwave.store.settle.settle import settle
 from tests.factories import claim
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")

@@ -28,7 +28,7 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job
 from django_backwave.operations import cancel
-from django_backwave.store.unreadable import set_aside
+from django_backwave.store.common.quarantine import set_aside
 from django_backwave.testing import receive, run_jobs
 from tests.amqp.support import Delivery, answers, delivery, payments, sent  # noqa: F401
 from tests.factories import new_job

@@ -5,9 +5,9 @@ from uuid import UUID
 import pytest
 
 from django_backwave.core.driver import driver as module
-from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.driver.dispatch import Rotation
 from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, WorkerOptions
+from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.driver.scan_timer import SCAN_CAP, SCAN_SHARE, ScanTimer
 from django_backwave.core.outcome import Released

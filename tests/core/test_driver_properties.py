@@ -26,7 +26,7 @@ from django_backwave.core.driver.driver import (
     Driver,
     WorkerOptions,
 )
-from django_backwave.core.driver.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
 from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.core.waits import (
+from django_backwave.core.wait_polling import (
     FIRST,
     LISTEN_AFTER,
     LISTENING,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.core.driver import driver as module
-from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.driver.driver import LINGER
-from django_backwave.core.driver.holding import Held, Holding
+from django_backwave.core.driver.held_attempts import Held, Holding
+from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, WITHIN, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
 from django_backwave.core.outcome import Released, Succeeded

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.core.driver.driver import STOP_GRACE
-from django_backwave.core.driver.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
 from django_backwave.core.outcome import TIMED_OUT_CLASS, Released, TimedOut, timed_out
 from django_backwave.core.protocol import (
     Began,

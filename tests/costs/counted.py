@@ -18,7 +18,7 @@ from django.dispatch import receiver
 
 from django_backwave import job
 from django_backwave.base.internal_signals import worker_event
-from django_backwave.core.driver import chores, driver, prefetch
+from django_backwave.core.driver import driver, maintenance_timer, prefetch
 from django_backwave.worker import worker
 from django_backwave.worker.poller import Poller
 
@@ -94,4 +94,6 @@ prefetch.WITHIN = driver.HAND_BACK_AFTER = NEVER
 
 # So would the share of all that happens by the clock.
 worker.WATCH_EVERY = driver.BEAT_EVERY = NEVER
-chores.CHORES.update({chore: pace._replace(every=NEVER) for chore, pace in chores.CHORES.items()})
+maintenance_timer.CHORES.update(
+    {chore: pace._replace(every=NEVER) for chore, pace in maintenance_timer.CHORES.items()}
+)

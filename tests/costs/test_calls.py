@@ -13,7 +13,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.enqueue import insert_many
+from django_backwave.store.enqueue.enqueue import insert_many
 from tests.factories import new_job
 from tests.processes import run_command
 

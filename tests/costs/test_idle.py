@@ -47,7 +47,7 @@ MARGIN = 1.03
 START_UP, MINUTES = 2, 5
 
 #: Modules that only pass a statement on.
-CARRIERS = ("store.database.", "store.postgres.plans", "models.")
+CARRIERS = ("store.database.", "store.postgres.plan_cache", "models.")
 
 
 class Idling:

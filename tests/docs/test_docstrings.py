@@ -16,7 +16,7 @@ import pytest
 
 import django_backwave
 from django_backwave import Backoff, JobContext, Limit, amqp, job, operations, schedules, testing
-from django_backwave.amqp.outbound import Properties
+from django_backwave.amqp.outgoing_validation import Properties
 from django_backwave.client import jobs, registry
 from django_backwave.client.options import EnqueueOptions, JobOptions
 from tests.docs.blocks import ROOT

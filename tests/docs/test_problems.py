@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from django_backwave.base.wordings import WORDINGS
+from django_backwave.base.why_messages import WORDINGS
 from django_backwave.monitoring.doctor_checks import Limits
-from django_backwave.monitoring.doctor_checks.examine import groups
+from django_backwave.monitoring.doctor_checks.run_checks import groups
 from django_backwave.monitoring.rules import RULES
 from django_backwave.operations.limit_names import IMPOSSIBLE
 from tests.docs.blocks import DOCS, ROOT
@@ -61,7 +61,7 @@ def test_every_system_check_has_its_entry() -> None:
 def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
     checks = {check for group in groups(None, [], Limits(), "default", None) for check in group.checks}
     checks |= in_code(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
-    checks |= in_code(r'_result\("([a-z-]+)"', "monitoring/bridge.py")
+    checks |= in_code(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
     of_rules = {check for names, _ in rules().values() for check in names}
 
     assert entries("The doctor") == sorted(checks - of_rules)

@@ -1,12 +1,11 @@
 """The handlers of the kept databases. Stored rows name them, so keep their names and parameters."""
 
 from decimal import Decimal
-from importlib.util import find_spec
 
 import django_backwave
-from django_backwave import GiveUp, job
+from django_backwave import GiveUp, __version__, job
 
-HAS_KEEP = find_spec("django_backwave.store.keep") is not None  # since 0.5
+HAS_KEEP = tuple(map(int, __version__.split(".")[:2])) >= (0, 5)
 
 
 @job(takes_context=True)

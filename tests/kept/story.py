@@ -13,10 +13,14 @@ from django.db import transaction
 
 import django_backwave
 from django_backwave import operations, testing
-from django_backwave.store import heartbeat
 from django_backwave.testing import loop, run_jobs
 from tests.kept import handlers
 from tests.kept.handlers import refuse, step
+
+try:
+    from django_backwave.store.running import heartbeat
+except ImportError:  # before 0.6
+    from django_backwave.store import heartbeat  # no such name
 
 WORKER = "shop-1:7:a"
 HOUR = timedelta(hours=1)
@@ -111,9 +115,12 @@ def _newer_steps():
 
 def _a_deletion_and_a_replacement():
     """Leave only the traces of a job with `keep`, and a replacement that waits for the sweep."""
-    from django_backwave.store import keep
+    try:
+        from django_backwave.store.maintenance import keep_option
+    except ImportError:  # before 0.6
+        from django_backwave.store import keep as keep_option  # no such name
 
-    keep.prune({handlers.reset.job_name: 0}, keep_done=None, using="default")
+    keep_option.prune({handlers.reset.job_name: 0}, keep_done=None, using="default")
     handlers.index.enqueue("outdated", 1, works=False)
     run_jobs(queue="search", raise_errors=False)
     handlers.index.enqueue("newest", 1)

@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command
 from django_backwave.core.states import JobState
 from django_backwave.management.arguments import days
 from django_backwave.models import Attempt, Job
-from django_backwave.store import retention
+from django_backwave.store.maintenance import retention
 from tests.factories import ready
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]

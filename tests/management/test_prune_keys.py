@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave.models import Job, Key
-from django_backwave.store import retention
+from django_backwave.store.maintenance import retention
 from tests.store.generations import enqueue, keyed, settle
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]

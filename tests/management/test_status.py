@@ -15,7 +15,7 @@ from django.core.management import CommandError, call_command
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.heartbeat import announce
+from django_backwave.store.running.heartbeat import announce
 from tests.factories import claimed, ready
 from tests.processes import run_command
 

@@ -12,8 +12,8 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.models.worker import Unleased
-from django_backwave.monitoring import attention, rules
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring import needs_attention, rules
+from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database import clock as database_clock
 from tests.factories import FAILED, WORKER, claim
 from tests.features.schedules.support import HOUR, keeper, look, ticking
@@ -58,7 +58,7 @@ def announce(worker=WORKER, **options):
 
 def concerns():
     figures = Figures("default")
-    return figures.read(lambda: list(attention.concerns(figures)))
+    return figures.read(lambda: list(needs_attention.concerns(figures)))
 
 
 def alarms(waiting):

@@ -10,12 +10,12 @@ from django.db import connection
 
 from django_backwave import conf, operations
 from django_backwave.admin import JobAdmin
-from django_backwave.admin.overview import choices
+from django_backwave.admin.overview import query_options
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally, Worker
-from django_backwave.monitoring.attention import without_echoes
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads import figures
+from django_backwave.monitoring.needs_attention import without_echoes
+from django_backwave.monitoring.reads import metrics
 from django_backwave.store import tally
 from tests.admin.conftest import staff, url
 from tests.factories import FAILED, NOW, after, claimed, ready, report, send
@@ -191,7 +191,7 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     assert "Done an hour" in html
     assert shown(follow(html, "Show fewer")) == (5, 12)
 
-    monkeypatch.setattr(choices, "MOST_OPENED", 11)
+    monkeypatch.setattr(query_options, "MOST_OPENED", 11)
     assert section(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
 
 
@@ -205,9 +205,9 @@ def test_a_job_and_its_error_have_one_row(superuser):
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
-    monkeypatch.setattr(figures, "MOST_READ", 2)
-    monkeypatch.setattr(figures, "MOST", 2)
-    monkeypatch.setattr(figures, "Bounds", partial(figures.Bounds, names=2))
+    monkeypatch.setattr(metrics, "MOST_READ", 2)
+    monkeypatch.setattr(metrics, "MOST", 2)
+    monkeypatch.setattr(metrics, "Bounds", partial(metrics.Bounds, names=2))
     for _ in range(3):
         dead(queue="dead"), ready(now=after(-99))
     ready(queue="later", name="x")

@@ -12,7 +12,7 @@ from django_backwave.admin import JobAdmin, queues
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.metrics import Figures
 from tests.admin.conftest import staff, url
 from tests.factories import NOW, after, claimed, ready, report, send
 from tests.monitoring import handlers

@@ -14,7 +14,7 @@ from django_backwave.models import Tally
 from django_backwave.store import tally
 from django_backwave.store.reads.tally import course
 from django_backwave.worker import clock as worker_clock
-from django_backwave.worker.database.shared import SharedConnection
+from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.tally_writer import TallyWriter
 from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send

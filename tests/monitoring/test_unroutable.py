@@ -6,7 +6,7 @@ from django.test import Client
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import unroutable
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.metrics import Figures
 from tests.factories import after, ready
 from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines

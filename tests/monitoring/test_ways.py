@@ -17,7 +17,7 @@ from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
-from django_backwave.base.wordings import WORDINGS
+from django_backwave.base.why_messages import WORDINGS
 from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
@@ -38,8 +38,9 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES
-from django_backwave.store import heartbeat, tally
+from django_backwave.store import tally
 from django_backwave.store.database import clock as time
+from django_backwave.store.running import heartbeat
 from django_backwave.testing import run_jobs
 from tests.amqp.support import answers, echo  # noqa: F401
 from tests.factories import FAILED, WORKER, claim
@@ -377,7 +378,7 @@ def behind_a_paused_name(scene):
 
 
 def behind_many_paused(scene):
-    scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.figures.MOST_READ", 1)
+    scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.metrics.MOST_READ", 1)
     for _ in range(2):
         echo.enqueue(1)
     job = scene.wait(one(queue_name="default"))

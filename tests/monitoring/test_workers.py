@@ -16,7 +16,7 @@ from django.db import transaction
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Lease, Tally
-from django_backwave.store.enqueue import insert_many
+from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.reads.failures import error_path
 from tests.factories import lapsed, new_job, second_connection
 from tests.monitoring import handlers

@@ -5,7 +5,7 @@ import pytest
 from django_backwave import JobState, operations, why
 from django_backwave.client import registry
 from django_backwave.models import Job, Pause
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add

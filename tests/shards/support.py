@@ -8,7 +8,7 @@ import pytest
 from django.db import connection, connections
 
 from django_backwave.models import Job
-from django_backwave.store.database import silence
+from django_backwave.store.database import unresponsive
 from tests.app.models import Entry
 from tests.worker.proxy import Proxy
 
@@ -55,7 +55,7 @@ class Shards:
     def last_silent(self):
         """The last shard takes connections, and says nothing."""
         self.proxy.hold()
-        silence._probes.clear()  # an answer to the test before would count for another 2 seconds
+        unresponsive._probes.clear()  # an answer to the test before would count for another 2 seconds
         try:
             yield
         finally:

@@ -15,7 +15,7 @@ from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import LikelyMistake
 from django_backwave.features.schedules import declared
 from django_backwave.models import Job, Outgoing, Schedule, Worker
-from django_backwave.store.heartbeat import announce_consumer
+from django_backwave.store.running.heartbeat import announce_consumer
 from django_backwave.testing import run_jobs
 from tests import factories
 from tests.shards.jobs import where

@@ -11,7 +11,7 @@ from django.db import transaction
 
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
-from django_backwave.store import enqueue
+from django_backwave.store.enqueue import enqueue
 from django_backwave.store.operate import actions, adjust, discard, pause
 from tests.simulation.clock import SECOND, at
 from tests.simulation.database import ALIAS, Ended

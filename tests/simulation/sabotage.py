@@ -20,12 +20,17 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.store import atomic, claim, enqueue, expire, fence, retention, settle, settlements
+from django_backwave.store import fence
+from django_backwave.store.claim import claim
+from django_backwave.store.common import settlements
+from django_backwave.store.enqueue import enqueue
+from django_backwave.store.maintenance import expire, retention
 from django_backwave.store.operate import actions
 from django_backwave.store.portable import settle as portable
 from django_backwave.store.postgres.complete import _complete_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
+from django_backwave.store.settle import atomic, settle
 
 type Broken = Callable[[], AbstractContextManager[Any]]
 

@@ -11,10 +11,10 @@ from datetime import datetime, timedelta
 from functools import partial
 
 from django_backwave.features.schedules.crontab import rule_of
-from django_backwave.features.schedules.schedule import Schedule
+from django_backwave.features.schedules.definition import Schedule
+from django_backwave.features.schedules.due_schedules import Timetable
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store import operate
-from django_backwave.features.schedules.timetable import Timetable
 from tests.features.schedules.handlers import tick
 from tests.simulation.clock import SECOND, micros_of
 from tests.simulation.database import ALIAS

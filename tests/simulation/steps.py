@@ -25,11 +25,11 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Recounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
-from django_backwave.features.steps.run import StepRunner
+from django_backwave.features.steps.step_runner import StepRunner
 from django_backwave.features.steps.store import events
 from django_backwave.models import Job, Mark
-from django_backwave.store import atomic
-from django_backwave.store.postgres import plans
+from django_backwave.store.postgres import plan_cache
+from django_backwave.store.settle import atomic
 from django_backwave.worker.database import outages
 from django_backwave.worker.running.state import Host
 from tests.app.models import Entry
@@ -83,7 +83,7 @@ def in_virtual_time():
         mock.patch.object(step_marks, "drop_if_dead"),
         mock.patch.object(outages, "met_by_handler"),
         mock.patch.object(atomic, "LAST_BOUNDS", "SELECT 1"),
-        mock.patch.object(plans, "_may_prepare", return_value=False),
+        mock.patch.object(plan_cache, "_may_prepare", return_value=False),
     ):
         yield
 

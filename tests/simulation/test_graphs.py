@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from django_backwave.store.latches import rows, shut
+from django_backwave.store.latches import add, queries
 from tests.simulation.faults import Plan
 from tests.simulation.graph import CANCELLED, READY, WAITING
 from tests.simulation.runs import run
@@ -24,10 +24,10 @@ def test_no_child_is_early_lost_or_run_twice(database):
 
 
 def free_all(ids, at, using):
-    rows.jobs(ids, using).filter(state=WAITING).update(state=READY)
+    queries.jobs(ids, using).filter(state=WAITING).update(state=READY)
 
 
-def flag_nobody(ids, latches, *, using, real=shut._flag_some):
+def flag_nobody(ids, latches, *, using, real=add._flag_some):
     real([], latches, using=using)
 
 
@@ -37,9 +37,9 @@ def flag_nobody(ids, latches, *, using, real=shut._flag_some):
     ("oracle", "target", "broken"),
     [
         ("latch", "django_backwave.store.latches.unblock.free", free_all),
-        ("latch", "django_backwave.store.latches.shut.for_requeued", lambda *_, **__: None),
-        ("latch", "django_backwave.store.latches.shut.call_back", lambda *_, **__: None),
-        ("liveness", "django_backwave.store.latches.shut._flag_some", flag_nobody),
+        ("latch", "django_backwave.store.latches.add.for_requeued", lambda *_, **__: None),
+        ("latch", "django_backwave.store.latches.add.call_back", lambda *_, **__: None),
+        ("liveness", "django_backwave.store.latches.add._flag_some", flag_nobody),
         ("liveness", "django_backwave.store.latches.sweep._flag", lambda *_: None),
         ("cancel", "django_backwave.store.latches.unblock.opens", lambda *_: False),
     ],

@@ -9,7 +9,9 @@ from django_backwave import add_ons
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event
-from django_backwave.store import atomic, fence, marks
+from django_backwave.store import fence
+from django_backwave.store.running import marks
+from django_backwave.store.settle import atomic
 from tests.simulation.faults import Plan
 from tests.simulation.runs import run
 
@@ -81,13 +83,13 @@ def a_second_short(now, until):
 SABOTAGES = {
     "a mark without a fence": (
         "mark",
-        "django_backwave.store.marks.fence",
+        "django_backwave.store.running.marks.fence",
         SimpleNamespace(guard_of_one=lambda _: "j.id = %(id)s"),
         6,
     ),
     "a mark after the lease": (
         "mark",
-        "django_backwave.store.marks.fence",
+        "django_backwave.store.running.marks.fence",
         SimpleNamespace(guard_of_one=without_expiry),
         9,
     ),

@@ -6,10 +6,11 @@ from django.db import transaction
 from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.monitoring.reads.why import explain
-from django_backwave.store import claim, expire
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.claim import claim
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.maintenance import expire
 from django_backwave.store.operate.pause import pauses
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 from tests.monitoring.why.support import serve
 from tests.simulation.database import ALIAS
 from tests.simulation.faults import Plan
@@ -74,7 +75,7 @@ def test_the_answer_never_lies(database, monkeypatch):
 
 @pytest.mark.extra
 def test_a_lie_would_be_noticed(database, monkeypatch):
-    monkeypatch.setattr(monitor, "pauses_of", lambda *_, **__: [])
+    monkeypatch.setattr(lookups, "pauses_of", lambda *_, **__: [])
 
     with pytest.raises(AssertionError, match="claims disagree"):
         codes_met(database, monkeypatch)

@@ -66,11 +66,15 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.features.steps.store import events
-from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, sequences, settle
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store import sequences
+from django_backwave.store.claim import claim, release
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.maintenance import expire, retention
 from django_backwave.store.operate import pause
+from django_backwave.store.running import heartbeat
+from django_backwave.store.settle import atomic, settle
 from django_backwave.worker.lanes import Lanes
 from tests.app.models import Entry
 from tests.simulation.clock import OwnClock

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from django.db import OperationalError
 from django.db.transaction import TransactionManagementError
 
-from django_backwave.store.atomic import DatabaseBusy, LeaseGone
+from django_backwave.store.settle.atomic import DatabaseBusy, LeaseGone
 from tests.simulation.clock import SECOND, Clock
 from tests.simulation.database import Answer, Database, Ended, Parked, Running
 from tests.simulation.faults import Faults, Plan

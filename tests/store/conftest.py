@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from django_backwave.models import Job
-from django_backwave.store.postgres import plans
+from django_backwave.store.postgres import plan_cache
 
 
 @pytest.fixture(params=["project", "worker"])
@@ -14,7 +14,7 @@ def planner(request, db):
     """Plan as on a connection of the project, and as on a worker's own, which keeps what it has planned."""
     if request.param == "worker":
         with connection.cursor() as cursor:
-            for parameter, value in plans.PLANNER_SETTINGS.items():
+            for parameter, value in plan_cache.PLANNER_SETTINGS.items():
                 cursor.execute(f"SET LOCAL {parameter} = {value}")
 
 

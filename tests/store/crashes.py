@@ -28,19 +28,22 @@ from django_backwave.features.schedules.decide import Row
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.store import keys, marks, prepared, retention
-from django_backwave.store.atomic import CompletionState, completing
+from django_backwave.store.claim.release import release_unknown
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue import insert_children, insert_many, insert_one
-from django_backwave.store.expire import expire
+from django_backwave.store.enqueue import prepared
+from django_backwave.store.enqueue.enqueue import insert_children, insert_many, insert_one
+from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate import pause
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import run_now
-from django_backwave.store.operate.again import run_again
 from django_backwave.store.operate.discard import discard
-from django_backwave.store.release import release_unknown
-from django_backwave.store.retention import prune
+from django_backwave.store.operate.run_again import run_again
+from django_backwave.store.running import marks
+from django_backwave.store.settle.atomic import CompletionState, completing
 from tests.app.models import Entry
 from tests.factories import (
     FAILED,

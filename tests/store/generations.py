@@ -11,10 +11,10 @@ from django_backwave.core.outcome import Outcome
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key
-from django_backwave.store import keys
-from django_backwave.store.keys import Landed
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel
-from django_backwave.store.retention import prune
 from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, claim, new_job, report, send
 
 NAME = "shop.send_receipt"

@@ -16,9 +16,9 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import JobState, job
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Key
-from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.database import clock
-from django_backwave.store.settle import settle
+from django_backwave.store.settle.atomic import CompletionState, completing
+from django_backwave.store.settle.settle import settle
 from django_backwave.worker.database.sessions import own_connection
 from tests.app.models import Entry
 from tests.factories import GRACE, WORKER, report, second_connection

@@ -10,10 +10,10 @@ from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
-from django_backwave.store.expire import expire
-from django_backwave.store.heartbeat import renew
+from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
-from django_backwave.store.release import release_unknown
+from django_backwave.store.running.heartbeat import renew
 from tests.factories import (
     FAILED,
     LEASE,

@@ -13,12 +13,13 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
-from django_backwave.store import engines, fence, heartbeat
+from django_backwave.store import engines, fence
+from django_backwave.store.claim.release import release_unknown
 from django_backwave.store.postgres.complete import _complete_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
-from django_backwave.store.release import release_unknown
-from django_backwave.store.settle import complete
+from django_backwave.store.running import heartbeat
+from django_backwave.store.settle.settle import complete
 from tests.factories import (
     LEASE,
     NOW,

@@ -12,17 +12,17 @@ from django.db import connection, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import claim as store_claim
-from django_backwave.store.claim import scan
-from django_backwave.store.claim_types import ClaimRequest
-from django_backwave.store.expire import expire, expire_dead, expire_waiting
-from django_backwave.store.heartbeat import renew
-from django_backwave.store.postgres import plans
-from django_backwave.store.release import release_unknown
-from django_backwave.store.retention import prune
-from django_backwave.store.sweeps import with_work
+from django_backwave.store.claim.claim import claim as store_claim
+from django_backwave.store.claim.claim import scan
+from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.maintenance.expire import expire, expire_dead, expire_waiting
+from django_backwave.store.maintenance.retention import prune
+from django_backwave.store.maintenance.sweep_precheck import with_work
+from django_backwave.store.postgres import plan_cache
+from django_backwave.store.running.heartbeat import renew
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, report, send
-from tests.worker.test_chores import FINDERS
+from tests.worker.test_maintenance import FINDERS
 
 pytestmark = pytest.mark.django_db
 
@@ -90,7 +90,7 @@ def plan(sql, params):
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SHOW plan_cache_mode")
         if cursor.fetchone() == ("force_generic_plan",) and isinstance(params, dict):  # by plans.fetch
-            statement = plans._statement("tried", sql)
+            statement = plan_cache._statement("tried", sql)
             cursor.execute(statement.prepare)
             sql, params = statement.execute, [params[name] for name in statement.parameters]
         cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)

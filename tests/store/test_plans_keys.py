@@ -10,10 +10,11 @@ from django.db import connection
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
-from django_backwave.store import keys, retention
+from django_backwave.store.enqueue.prepared import Command, carry_out
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.prepared import Command, carry_out
-from django_backwave.store.retention import prune
 from tests.factories import NOW, after
 from tests.store.generations import enqueue, keyed, land
 from tests.store.test_plans import buffers, nodes, plan, sent_by

@@ -6,9 +6,9 @@ import pytest
 from django.db import connection
 
 from django_backwave.core.states import JobState
-from django_backwave.store import paused_names
-from django_backwave.store.claim import claim
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.claim.claim import claim
+from django_backwave.store.common import paused_names
+from django_backwave.store.common.claim_types import ClaimRequest
 from tests.factories import WORKER, ready
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements
 

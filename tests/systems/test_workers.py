@@ -12,7 +12,7 @@ from django.db import connection
 from shop import jobs
 from shop.models import Entry
 
-from django_backwave.store.database.silence import socket_of
+from django_backwave.store.database.unresponsive import socket_of
 from tests.databases import chosen
 from tests.processes import wait_until
 from tests.systems.support import ended, error_of, wait_for_end

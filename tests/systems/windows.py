@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from django_backwave.system.windows_programs import Life, Programs
+from django_backwave.system.windows_subprocesses import Life, Programs
 from tests.processes import PATIENCE
 
 KEYBOARD = Path(__file__).with_name("keyboard.py")

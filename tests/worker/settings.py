@@ -19,7 +19,7 @@ import os
 from django.utils.module_loading import import_string
 
 from django_backwave.core import policy
-from django_backwave.core.driver import chores, driver, holding
+from django_backwave.core.driver import driver, held_attempts, maintenance_timer
 from tests.settings import *  # noqa: F403
 
 BACKWAVE = {
@@ -44,10 +44,12 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
     TIME_ZONE = "America/New_York"
 
 # Nobody should have to wait for these in a test.
-chores.CHORES[chores.SWEEP] = chores.CHORES[chores.SWEEP]._replace(every=0.5)
+maintenance_timer.CHORES[maintenance_timer.SWEEP] = maintenance_timer.CHORES[
+    maintenance_timer.SWEEP
+]._replace(every=0.5)
 driver.BEAT_EVERY = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
 driver.STOP_GRACE = float(os.environ.get("BACKWAVE_TEST_STOP_GRACE", driver.STOP_GRACE))
-holding.TIMEOUT_GRACE = 0.7
+held_attempts.TIMEOUT_GRACE = 0.7
 policy.UNROUTABLE_FIRST = 0.2
 
 if os.environ.get("BACKWAVE_TEST_REAL_GRACES") != "yes":

@@ -8,9 +8,9 @@ from django.db import connections
 
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
-from django_backwave.management.database import handlers_database
+from django_backwave.management.database_check import handlers_database
 from django_backwave.models import Job, Mark, Worker
-from django_backwave.worker.running.writes import writing_only_to
+from django_backwave.worker.running.write_guard import writing_only_to
 from tests.app.models import Entry
 from tests.factories import ready
 from tests.worker.servers import ask

@@ -14,13 +14,13 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_backwave import operations
-from django_backwave.alerts import look
+from django_backwave.alerts import poll
 from django_backwave.core.states import JobState
 from django_backwave.models import Alert, Job
 from django_backwave.store.database.errors import NoRoom, is_full, may_be_full
 from django_backwave.store.database.notify import CHANNEL
-from django_backwave.worker.database import poolers, shared, waiting
-from django_backwave.worker.database.shared import SharedConnection
+from django_backwave.worker.database import connect_retry, external_pooler, shared_connection
+from django_backwave.worker.database.shared_connection import SharedConnection
 from tests import processes
 from tests.factories import ready
 from tests.postgres import PostgresServer
@@ -98,7 +98,7 @@ class TestOnAServer:
             assert not process.said("action=figures_unavailable") + process.said("does not answer")
 
     def test_an_alert_function_that_hangs_loses_its_connection(self):
-        waiting.install()
+        connect_retry.install()
         go, asked = threading.Event(), threading.Event()
         with rationed(5) as user:
             is_ended = hasattr(connection.connection, "fileno")
@@ -116,7 +116,7 @@ class TestOnAServer:
                 patch.object(threading.Thread, "join", lambda *_: wait_until(asked.is_set)),
                 pytest.raises(TimeoutError),
             ):
-                look._within(0, "alert-call", hang)
+                poll._within(0, "alert-call", hang)
 
             wait_until(lambda: not (is_ended and user.sessions()))  # PyMySQL gives no socket
             go.set()
@@ -239,7 +239,7 @@ class TestBehindAPooler:
                 holder.cursor().execute("SELECT 1")  # its transaction keeps the only session
 
                 with pytest.raises(made.Database.Error) as raised:
-                    poolers.Opener(made, connect).open(within=None)
+                    external_pooler.Opener(made, connect).open(within=None)
 
         assert is_full(raised.value)
 
@@ -251,23 +251,23 @@ class TestBehindAPooler:
 
             made = connections["direct"].copy(alias)
             for _ in range(3):
-                poolers.Opener(made, connect).open(within=None).close()
+                external_pooler.Opener(made, connect).open(within=None).close()
 
         with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
-            monkeypatch.setattr(poolers, "pooled", set())
-            monkeypatch.setattr(poolers, "_direct", set())
+            monkeypatch.setattr(external_pooler, "pooled", set())
+            monkeypatch.setattr(external_pooler, "_direct", set())
             knock(server.port, "plain")
             knock(server.port, "proxied", makes_up_ids=True)
             knock(port, "bounced")
 
-        assert (poolers.pooled, poolers._direct) == ({"bounced"}, {"plain"})
+        assert (external_pooler.pooled, external_pooler._direct) == ({"bounced"}, {"plain"})
 
 
 def test_a_held_first_query_is_given_up_on_a_unix_socket_too():
     ours, theirs = socket.socketpair()
     raw = MagicMock(fileno=ours.fileno, closed=True)
     raw.cursor().__enter__().execute.side_effect = lambda _: 1 / len(ours.recv(1))
-    opener = poolers.Opener(SimpleNamespace(alias="held", vendor="postgresql"), lambda: raw)
+    opener = external_pooler.Opener(SimpleNamespace(alias="held", vendor="postgresql"), lambda: raw)
     with ours, theirs:
         with pytest.raises(NoRoom):
             opener.open(within=0.05)
@@ -315,7 +315,7 @@ def test_a_server_that_is_out_of_reach_is_not_full():
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 def test_work_that_hangs_in_its_turn_holds_up_no_other(monkeypatch):
-    monkeypatch.setattr(shared, "TURN_WITHIN", 0.05)
+    monkeypatch.setattr(shared_connection, "TURN_WITHIN", 0.05)
     one, seen, go = SharedConnection("default", lease=60), [], threading.Event()
 
     def work(then):

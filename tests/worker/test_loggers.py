@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from django_backwave.worker.loggers import Loggers
+from django_backwave.worker.logger_guard import Loggers
 from tests.worker.support import HANDLERS, enqueue, run_worker, started, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from django.db import connection
 
-from django_backwave.core.driver.chores import SWEEP
+from django_backwave.core.driver.maintenance_timer import SWEEP
 from django_backwave.core.protocol import Scan, Withdrawn
 from django_backwave.worker.database import outages
 from tests.factories import second_connection

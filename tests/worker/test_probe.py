@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from django_backwave.worker.processes.probe import HeartbeatFile
+from django_backwave.worker.processes.liveness_probe import HeartbeatFile
 
 
 def test_a_file_that_cannot_be_touched_is_told_of_once(tmp_path, caplog):

@@ -17,7 +17,7 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.silence import shut, socket_of
+from django_backwave.store.database.unresponsive import shut, socket_of
 from django_backwave.worker.database import lost_sessions, safeguards, sessions
 from tests.app.models import Account
 from tests.factories import claimed, ready

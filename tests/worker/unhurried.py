@@ -3,8 +3,8 @@
 It waits for its own statements, and for a handler that was told of its time-out.
 """
 
-from django_backwave.core.driver import holding
+from django_backwave.core.driver import held_attempts
 from django_backwave.worker.database import sessions
 
 sessions.LONGEST_STATEMENT = 600.0
-holding.TIMEOUT_GRACE = 600.0
+held_attempts.TIMEOUT_GRACE = 600.0

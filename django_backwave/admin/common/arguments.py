@@ -20,15 +20,15 @@ from django.utils import timezone
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.numbers import ExactField, FractionField, WholeField
+from django_backwave.admin.common.number_fields import ExactField, FractionField, WholeField
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.annotated import Shape, is_concrete_model, shapes_of
-from django_backwave.client.arguments.declared import classes_named
-from django_backwave.client.arguments.hints import Hint
-from django_backwave.client.arguments.reading import Reader
+from django_backwave.client.arguments.coercion import Shape, is_concrete_model, shapes_of
+from django_backwave.client.arguments.declared_classes import classes_named
+from django_backwave.client.arguments.decode import Reader
 from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.arguments.tags import OBJECT, Call, escaped, has_tags, unescaped
+from django_backwave.client.arguments.type_hints import Hint
+from django_backwave.client.arguments.type_tags import OBJECT, Call, escaped, has_tags, unescaped
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.user_input import cleaned, like_thousands
 from django_backwave.exceptions import InvalidJob

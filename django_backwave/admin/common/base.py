@@ -21,20 +21,20 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import unavailable
 from django_backwave.admin.common.paging import FirstPage, Walk
-from django_backwave.admin.later import later
-from django_backwave.base.instants import for_users
+from django_backwave.admin.lazy_imports import later
+from django_backwave.base.timestamps import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, skipping, trusting_first
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
-    from django_backwave.admin.common import changelist, databases, features
+    from django_backwave.admin.common import changelist, databases, used_features
     from django_backwave.monitoring import why
 else:
     changelist = later("admin.common.changelist")
     databases = later("admin.common.databases")
-    features = later("admin.common.features")
+    used_features = later("admin.common.used_features")
     why = later("monitoring.why")
 
 if TYPE_CHECKING:
@@ -110,7 +110,9 @@ class ReadOnlyAdmin(ModelAdmin):
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         """Leave the page out of the menu if the project doesn't use its feature. Its address stays."""
         perms = super().get_model_perms(request)
-        is_unused = any(perms.values()) and features.is_unused(request, self.model, site=self.admin_site.name)
+        is_unused = any(perms.values()) and used_features.is_unused(
+            request, self.model, site=self.admin_site.name
+        )
         return {} if is_unused else perms
 
     def get_changelist(self, request: HttpRequest, **options: Any) -> type[ChangeList]:

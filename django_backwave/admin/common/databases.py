@@ -13,9 +13,9 @@ from django.utils.translation import gettext as _
 from django_backwave import conf
 from django_backwave.admin.common.links import address
 from django_backwave.admin.common.routing import outside
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database.aliases import watched
-from django_backwave.store.database.silence import unless_silent
+from django_backwave.store.database.unresponsive import unless_silent
 
 #: With more sites than this, their links are folded away.
 MOST_UNFOLDED = 8

@@ -14,16 +14,16 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave.base.durations import NOTHING, duration, seconds_between
-from django_backwave.base.instants import for_users, to_utc
-from django_backwave.client.arguments.showing import call_text
-from django_backwave.client.arguments.tags import read_call
+from django_backwave.base.timestamps import for_users, to_utc
+from django_backwave.client.arguments.display import call_text
+from django_backwave.client.arguments.type_tags import read_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
 from django_backwave.core.user_input import SHORT_ID, Name
 from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
-from django_backwave.monitoring.reads.figures import TIME_LIMIT, Figures
+from django_backwave.monitoring.reads.metrics import TIME_LIMIT, Figures
 
 # Tones are classes of the style sheet; the words say the same without any colour.
 _TONES = {
@@ -249,7 +249,7 @@ def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
 def _may_show_message(message: Any, args: str, kwargs: str) -> bool:
     """Whether a task's sender is known to have hidden nothing behind ``argsrepr`` or ``kwargsrepr``."""
     try:
-        from django_backwave.contrib.celery.reprs import are_celerys_own
+        from django_backwave.contrib.celery.argument_reprs import are_celerys_own
 
         return are_celerys_own(json.loads(message)["body"], args, kwargs)
     except (ImportError, LookupError, TypeError, ValueError):  # this process may lack Celery

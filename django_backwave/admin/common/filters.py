@@ -14,7 +14,7 @@ from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.conf import jobs_database
 from django_backwave.core import bridge
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
@@ -26,30 +26,31 @@ from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
-    from django_backwave.admin.common import display, features, hints
+    from django_backwave.admin.common import display, empty_list_hints, used_features
     from django_backwave.client import discovery, notes, payload, registry
     from django_backwave.monitoring.reads import latches as latch_reads
-    from django_backwave.monitoring.reads import phases
+    from django_backwave.monitoring.reads import ready_phases
     from django_backwave.operations import names as name_reads
-    from django_backwave.store import tags as tag_store
+    from django_backwave.store.common import tags as tag_store
     from django_backwave.store.reads import failures as failure_reads
-    from django_backwave.store.reads import generations, monitor, relatives
+    from django_backwave.store.reads import generations, relatives
+    from django_backwave.store.reads import lookups as monitor
 else:
     discovery = later("client.discovery")
     display = later("admin.common.display")
     failure_reads = later("store.reads.failures")
-    features = later("admin.common.features")
+    used_features = later("admin.common.used_features")
     generations = later("store.reads.generations")
-    hints = later("admin.common.hints")
+    empty_list_hints = later("admin.common.empty_list_hints")
     latch_reads = later("monitoring.reads.latches")
-    monitor = later("store.reads.monitor")
+    monitor = later("store.reads.lookups")
     name_reads = later("operations.names")
     notes = later("client.notes")
     payload = later("client.payload")
-    phases = later("monitoring.reads.phases")
+    ready_phases = later("monitoring.reads.ready_phases")
     registry = later("client.registry")
     relatives = later("store.reads.relatives")
-    tag_store = later("store.tags")
+    tag_store = later("store.common.tags")
 
 #: How many suggestions a typed filter makes, at most.
 MOST_SUGGESTIONS = 200
@@ -88,7 +89,7 @@ class TypedFilter(admin.SimpleListFilter):
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return one entry, so that Django shows the filter at all."""
         site = model_admin.admin_site.name
-        is_unused = self.feature is not None and features.is_unused(request, self.feature, site=site)
+        is_unused = self.feature is not None and used_features.is_unused(request, self.feature, site=site)
         return [] if is_unused and self.parameter_name not in request.GET else [("", "")]
 
     def value(self) -> str | None:
@@ -188,7 +189,7 @@ class StateFilter(TypedFilter):
         in_state = Q(state=STATES[value].value)
         if phase := PHASES.get(value):
             now = clock.read(jobs_database())
-            return in_state & phases.due_condition(phase, now) & phases.retry_condition(phase)
+            return in_state & ready_phases.due_condition(phase, now) & ready_phases.retry_condition(phase)
         return in_state
 
 
@@ -213,7 +214,7 @@ class ErrorFilter(TypedFilter):
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Compare it with the errors of recent jobs."""
-        return hints.for_error(value, visible)
+        return empty_list_hints.for_error(value, visible)
 
 
 class QueueFilter(TypedFilter):
@@ -300,7 +301,7 @@ class TagFilter(TypedFilter):
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Compare it with the tags of recent jobs."""
-        return hints.for_tag(value, visible)
+        return empty_list_hints.for_tag(value, visible)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Keep the jobs with that tag, and say so if there may be more."""

@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display

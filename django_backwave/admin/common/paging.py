@@ -13,7 +13,7 @@ from django.core.paginator import Paginator
 from django.db import connections
 from django.db.models import Model, Q, QuerySet
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.models.fields import by_instant
 
 #: How many rows a page looks at, at most, for conditions that no index serves.

@@ -13,9 +13,9 @@ from django_backwave.admin.common.table import COUNT, TEXT, Table
 from django_backwave.base.durations import duration
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of
-from django_backwave.monitoring.attention import WORDS, queue_words, tone
+from django_backwave.monitoring.needs_attention import WORDS, queue_words, tone
 from django_backwave.monitoring.reads.backlog import Backlog
-from django_backwave.monitoring.reads.figures import Bounds, Figures
+from django_backwave.monitoring.reads.metrics import Bounds, Figures
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.queues import Number
 

@@ -11,14 +11,14 @@ from django.http import HttpRequest
 
 from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.common.filters import StateFilter
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.models import Job
 
 if TYPE_CHECKING:
+    from django_backwave.admin.jobs import list_cells as job_rows
     from django_backwave.admin.jobs import operations
-    from django_backwave.admin.jobs import rows as job_rows
 else:
-    job_rows = later("admin.jobs.rows")
+    job_rows = later("admin.jobs.list_cells")
     operations = later("admin.jobs.operations")
 
 #: Columns that need ``view_payload``; they may be large, too, and no list reads them.

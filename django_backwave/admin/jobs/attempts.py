@@ -13,13 +13,13 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
 from django_backwave.admin.jobs.tracebacks import shortened
 from django_backwave.base.durations import duration, seconds_between
-from django_backwave.base.instants import for_users
+from django_backwave.base.timestamps import for_users
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import SHUTDOWN_MESSAGES
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
 from django_backwave.features.logs import reads, text
 from django_backwave.models import Attempt, Job
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 
 #: Seconds between two requests of an open page: while its job runs or is about to, and while it waits.
 OFTEN, SELDOM = 2, 10
@@ -53,7 +53,7 @@ class Attempts:
 
 def of(job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS) -> Attempts:
     """Read the newest attempts. Without ``secrets``, no messages, tracebacks and logs are read."""
-    history = {each.number: each for each in monitor.history(job.pk, secrets=secrets, most=most, using=using)}
+    history = {each.number: each for each in lookups.history(job.pk, secrets=secrets, most=most, using=using)}
     parts = {number: _ended(each, now, secrets=secrets) for number, each in history.items()}
     if display.state_of(job) is JobState.RUNNING:
         parts.setdefault(job.attempt, _running(job, now))

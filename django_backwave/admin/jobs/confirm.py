@@ -12,7 +12,7 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
-from django_backwave.admin.jobs import rows
+from django_backwave.admin.jobs import list_cells
 from django_backwave.admin.jobs.access import JobAccess
 from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
 from django_backwave.conf import jobs_database
@@ -20,8 +20,8 @@ from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
-from django_backwave.store.latches import shut
-from django_backwave.store.operate import original
+from django_backwave.store.latches import add
+from django_backwave.store.operate import inherited_values
 
 #: The field by which the list's action knows that the question has been answered.
 CONFIRMED = "confirmed"
@@ -65,7 +65,7 @@ def page(
             "unfinished."
         )
         warning, button = "", _("Requeue")
-    elif operation is RUN_NOW and not any(shut.parents_of(pk, using=jobs_database()) for pk in job_ids):
+    elif operation is RUN_NOW and not any(add.parents_of(pk, using=jobs_database()) for pk in job_ids):
         title = _("Run this job as soon as possible?")
         effect = _("The job becomes due now, but still waits for the older job of its key.")
         warning, button = _("To start it sooner, cancel the older job."), _("Run now")
@@ -81,7 +81,7 @@ def page(
             "Everything that it did is done again, also its finished steps: a customer who was charged is "
             "charged once more."
         )
-        if original.skips_a_parent(job_ids, using=jobs_database()):
+        if inherited_values.skips_a_parent(job_ids, using=jobs_database()):
             warning += " " + _(
                 "A parent has not succeeded. Its child runs without its work, unless the parent is run "
                 "again too."
@@ -125,8 +125,8 @@ def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID
     return [
         (
             job_link(job.pk, site),
-            rows.name_cell(job, details[job.pk]),
-            rows.state_cell(job, details[job.pk]),
+            list_cells.name_cell(job, details[job.pk]),
+            list_cells.state_cell(job, details[job.pk]),
         )
         for job in jobs
     ]

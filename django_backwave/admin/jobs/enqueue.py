@@ -19,10 +19,10 @@ from django_backwave.admin.common.links import address, job_link
 from django_backwave.admin.jobs.operations import actor_of
 from django_backwave.base.ids import new_id
 from django_backwave.client import key_results
-from django_backwave.client.arguments.tags import call_in
+from django_backwave.client.arguments.type_tags import call_in
+from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.keys import FixedKey
-from django_backwave.client.lookup import backend_for
 from django_backwave.client.placement import located
 from django_backwave.conf import jobs_database
 from django_backwave.core.jsontext import decode_json, encode_json
@@ -30,13 +30,13 @@ from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
-from django_backwave.features.schedules.schedule import storable, storable_names
+from django_backwave.features.schedules.definition import storable, storable_names
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from django_backwave.store.keys import Refused
-from django_backwave.store.operate import by_hand, original
-from django_backwave.store.prepared import Command
-from django_backwave.store.reads import monitor
+from django_backwave.store.enqueue.prepared import Command
+from django_backwave.store.enqueue.unique.keys import Refused
+from django_backwave.store.operate import inherited_values, manual_enqueue
+from django_backwave.store.reads import lookups
 
 ENQUEUE = "django_backwave.enqueue_job"
 
@@ -103,7 +103,7 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
 def _kept(source: Job) -> dict[str, Any]:
     """Return the earliest time and the parents of a copy."""
     using = jobs_database()
-    return original.for_copies([source.pk], clock.read(using), using=using)[source.pk]
+    return inherited_values.for_copies([source.pk], clock.read(using), using=using)[source.pk]
 
 
 def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
@@ -117,7 +117,7 @@ def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield text % {"key": source.key}
     if source.state in UNFINISHED:
         yield _("That job has not ended, so the work may be done twice.")
-    if original.skips_a_parent([source.pk], using=jobs_database()):
+    if inherited_values.skips_a_parent([source.pk], using=jobs_database()):
         yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 
 
@@ -139,10 +139,10 @@ def _enqueue(
     """Enqueue, unless this is a second click, and show the job."""
     using, backend, new = jobs_database(), backend_for(task), command.job
     if source is not None:  # the work is for that job's tenant, and not for this request's
-        tags = {*new.tags, *((each.key, each.value) for each in monitor.tags_of(source.pk, using=using))}
+        tags = {*new.tags, *((each.key, each.value) for each in lookups.tags_of(source.pk, using=using))}
         new = new._replace(headers=source.headers and encode_json(source.headers), tags=tuple(sorted(tags)))
     try:
-        landed, now = by_hand.enqueue(command._replace(job=new), actor=actor_of(request), using=using)
+        landed, now = manual_enqueue.enqueue(command._replace(job=new), actor=actor_of(request), using=using)
     except Refused as refused:
         if refused.landed.admission is Admission.UNLATCHED:
             text = _("The job %(job)s has this key, but other parents. Cancel it, or wait for its end.")
@@ -150,7 +150,7 @@ def _enqueue(
         raise key_results.conflict(backend, task, [new], refused, using=using) from None
     if now and landed.admission in key_results.WRITTEN:
         backend.signal_enqueued([backend.get_result(located(str(landed.job_id), using))])
-    result = by_hand.result_of(new, landed)
+    result = manual_enqueue.result_of(new, landed)
     texts = {
         "enqueued": _("The job is enqueued."),
         "changed": _("A job with the same key was waiting. It has been replaced."),

@@ -22,9 +22,9 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave import operations
 from django_backwave.admin.common.base import OPERATE
 from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.common.numbers import WholeField
+from django_backwave.admin.common.number_fields import WholeField
 from django_backwave.base.durations import NOTHING
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.client.payload import (
     check_new_queue,
     check_note,

@@ -36,9 +36,9 @@ from django_backwave.admin.common.filters import (
 from django_backwave.admin.common.links import address
 from django_backwave.admin.common.paging import Walk
 from django_backwave.admin.jobs.access import JobAccess
-from django_backwave.admin.jobs.times import SinceFilter, UntilFilter
-from django_backwave.admin.jobs.waits import LaneFilter, SequenceFilter, WaitsFilter
-from django_backwave.admin.later import later
+from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter
+from django_backwave.admin.jobs.wait_filters import LaneFilter, SequenceFilter, WaitsFilter
+from django_backwave.admin.lazy_imports import later
 from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import ids_in, read_name
 from django_backwave.models import Job, Pause
@@ -48,41 +48,41 @@ if TYPE_CHECKING:
     from django_backwave.admin.common import changelist, databases, display, search
     from django_backwave.admin.jobs import (
         attempts,
+        bulk_operations,
         confirm,
-        counts,
-        elsewhere,
+        detail_page,
         enqueue,
-        keyed,
-        latches,
-        matching,
+        index_choice,
+        key_panel,
         operations,
-        outdated,
-        page,
-        steps,
-        walks,
+        outdated_generations,
+        shard_redirect,
+        state_counts,
+        step_timeline,
+        workflow_diagram,
     )
-    from django_backwave.admin.jobs import rows as job_rows
+    from django_backwave.admin.jobs import list_cells as job_rows
     from django_backwave.operations import names as name_reads
 else:
     attempts = later("admin.jobs.attempts")
     changelist = later("admin.common.changelist")
     confirm = later("admin.jobs.confirm")
-    counts = later("admin.jobs.counts")
+    state_counts = later("admin.jobs.state_counts")
     databases = later("admin.common.databases")
     display = later("admin.common.display")
-    elsewhere = later("admin.jobs.elsewhere")
+    shard_redirect = later("admin.jobs.shard_redirect")
     enqueue = later("admin.jobs.enqueue")
-    job_rows = later("admin.jobs.rows")
-    keyed = later("admin.jobs.keyed")
-    latches = later("admin.jobs.latches")
-    matching = later("admin.jobs.matching")
+    job_rows = later("admin.jobs.list_cells")
+    key_panel = later("admin.jobs.key_panel")
+    workflow_diagram = later("admin.jobs.workflow_diagram")
+    bulk_operations = later("admin.jobs.bulk_operations")
     name_reads = later("operations.names")
     operations = later("admin.jobs.operations")
-    outdated = later("admin.jobs.outdated")
-    page = later("admin.jobs.page")
+    outdated_generations = later("admin.jobs.outdated_generations")
+    detail_page = later("admin.jobs.detail_page")
     search = later("admin.common.search")
-    steps = later("admin.jobs.steps")
-    walks = later("admin.jobs.walks")
+    step_timeline = later("admin.jobs.step_timeline")
+    index_choice = later("admin.jobs.index_choice")
 
 #: The operations that can be done to all jobs that match, and all operations. Each has an address.
 _TO_ALL = ("cancel", "requeue", "discard")
@@ -168,7 +168,7 @@ class JobAdmin(JobAccess):
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
         """Choose an order that an index serves."""
-        return walks.of_jobs(values)
+        return index_choice.of_jobs(values)
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Add what tells the jobs apart, and the address of the list of each one's error."""
@@ -199,7 +199,7 @@ class JobAdmin(JobAccess):
     @admin.display(description=_("due or finished"))
     def when(self, job: Any) -> SafeString:
         """When the job ended, or else when it is due; and below how long it ran, or how old it is."""
-        took = page.took(job, job.read_at, is_discarded=job.details.is_discarded)
+        took = detail_page.took(job, job.read_at, is_discarded=job.details.is_discarded)
         return display.two_lines(display.relative_only(job.finished_at or job.due_at, job.read_at), took)
 
     # Operations.
@@ -212,7 +212,10 @@ class JobAdmin(JobAccess):
             selected = sorted(_selected(request))
             hidden = [("action", f"{operation.verb}_selected"), (confirm.CONFIRMED, "yes")]
             hidden += [(ACTION_CHECKBOX_NAME, str(job_id)) for job_id in selected]
-            back, old = request.get_full_path(), outdated.for_operation(request, self, operation, selected)
+            back, old = (
+                request.get_full_path(),
+                outdated_generations.for_operation(request, self, operation, selected),
+            )
             if old or operation is not operations.REQUEUE:  # a requeue asks only about old generations
                 return confirm.page(request, self, operation, selected, back=back, hidden=hidden, old=old)
         try:
@@ -262,7 +265,7 @@ class JobAdmin(JobAccess):
         ]
 
     def _matching_view(self, request: HttpRequest, verb: str) -> HttpResponse:
-        return matching.matching_view(request, self, operations.BY_VERB[verb])
+        return bulk_operations.matching_view(request, self, operations.BY_VERB[verb])
 
     def _enqueue_view(self, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
         return enqueue.view(self, request, object_id)
@@ -274,10 +277,10 @@ class JobAdmin(JobAccess):
         """Count the states, and offer to change all matching jobs if the filters allow that."""
         limited_to = self.get_queryset(request) if self.visible(request) else None
         context = {
-            "matching_links": matching.links(self, request),
+            "matching_links": bulk_operations.links(self, request),
             # Called by the template, so that a refused request or an action counts nothing.
             "state_counts": partial(
-                counts.of_states, request, limited_to, by_phase=self.filters_by_phase(request)
+                state_counts.of_states, request, limited_to, by_phase=self.filters_by_phase(request)
             ),
         }
         response = super().changelist_view(request, context | (extra_context or {}))
@@ -287,7 +290,7 @@ class JobAdmin(JobAccess):
         missing = ids_in(shown.query)[0] - {job.pk for job in shown.result_list}
         if not 0 < len(missing) <= self.list_per_page:
             return response
-        return elsewhere.lead(self, request, missing, may_leave=not shown.result_list) or response
+        return shard_redirect.lead(self, request, missing, may_leave=not shown.result_list) or response
 
     def _get_obj_does_not_exist_redirect(self, request: HttpRequest, opts: Any, object_id: str) -> Any:
         """Look in the other databases before saying that there is no such job."""
@@ -301,7 +304,7 @@ class JobAdmin(JobAccess):
             return super()._get_obj_does_not_exist_redirect(request, opts, object_id)  # type: ignore[misc]
         if request.method == "POST":
             messages.warning(request, _("Nothing was changed."))
-        if response := elsewhere.lead(self, request, ids, may_leave=True):
+        if response := shard_redirect.lead(self, request, ids, may_leave=True):
             return response
         text = _("The job %(id)s is not in the database %(database)s.")
         messages.warning(request, text % {"id": min(ids), "database": jobs_database()})
@@ -322,7 +325,7 @@ class JobAdmin(JobAccess):
         if request.method == "POST":
             self._operate(request, operation, job)
         elif confirm.asks_about(operation, job):
-            old = outdated.for_operation(request, self, operation, [job.pk])
+            old = outdated_generations.for_operation(request, self, operation, [job.pk])
             return confirm.page(request, self, operation, [job.pk], back=back, old=old)
         return HttpResponseRedirect(back)
 
@@ -404,16 +407,16 @@ class JobAdmin(JobAccess):
         now, using, site = self.now(), jobs_database(), self.admin_site.name
         return {
             "title": job.name,
-            "page": page.job_page(
+            "page": detail_page.job_page(
                 job, now=now, secrets=secrets, may=may, visible=self.visible(request), site=site, using=using
             ),
             "may_resume": self._may_resume(request),
-            "key": keyed.key_part(job, now=now, may_run=may["requeue"], site=site, using=using),
-            "workflow": latches.Picture(
+            "key": key_panel.key_part(job, now=now, may_run=may["requeue"], site=site, using=using),
+            "workflow": workflow_diagram.Picture(
                 job.pk, self.get_queryset(request), site=site, by_phase=self.filters_by_phase(request)
             ),
-            "steps": steps.timeline(job, now=now, secrets=secrets, using=using),
-            "prepared": keyed.prepared(job, now=now, using=using),
+            "steps": step_timeline.timeline(job, now=now, secrets=secrets, using=using),
+            "prepared": key_panel.prepared(job, now=now, using=using),
         }
 
     def _may_resume(self, request: HttpRequest) -> bool:

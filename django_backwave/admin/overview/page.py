@@ -15,13 +15,13 @@ from django_backwave import conf, system
 from django_backwave.admin.common import databases, display
 from django_backwave.admin.common.queue_table import QueueTable
 from django_backwave.admin.common.routing import outside
-from django_backwave.admin.overview import names, tables, work
-from django_backwave.admin.overview.choices import Part, address_with
-from django_backwave.admin.overview.viewer import Viewer
+from django_backwave.admin.overview import error_table, tables, throughput
+from django_backwave.admin.overview.permissions import Viewer
+from django_backwave.admin.overview.query_options import Part, address_with
 from django_backwave.core.tally import Span
-from django_backwave.monitoring.attention import WORDS, concerns, tone
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.needs_attention import WORDS, concerns, tone
+from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 
@@ -129,7 +129,7 @@ def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> N
     queues, part = table.queues(), Part(viewer.request, "queues", tables.MOST_ROWS)
     backlogs = figures.backlogs(queues[: part.most])
     context["queues"] = table.of(backlogs)._replace(more=part.rest(len(queues)))
-    context["failures"] = names.table(figures, viewer)
+    context["failures"] = error_table.table(figures, viewer)
     hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
-    context["tiles"] = work.tiles(figures, hour, backlogs, context["rules"])
-    context["work"] = work.charts(figures, hour, viewer.request)
+    context["tiles"] = throughput.tiles(figures, hour, backlogs, context["rules"])
+    context["work"] = throughput.charts(figures, hour, viewer.request)

@@ -8,15 +8,15 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import linked
 from django_backwave.admin.common.table import COUNT, TEXT, Table
-from django_backwave.admin.overview.choices import Part
-from django_backwave.admin.overview.viewer import Viewer
+from django_backwave.admin.overview.permissions import Viewer
+from django_backwave.admin.overview.query_options import Part
 from django_backwave.base.durations import NOTHING, duration, seconds_between
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.client.notes import Progress
 from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
-from django_backwave.monitoring.attention import WORDS, tone
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.needs_attention import WORDS, tone
+from django_backwave.monitoring.reads.metrics import Figures
 
 #: The usual rows of queues and of workers, and of running jobs.
 MOST_ROWS, MOST_RUNNING = 50, 5

@@ -15,14 +15,14 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import address, linked
 from django_backwave.base.durations import NOTHING
-from django_backwave.base.instants import for_users
+from django_backwave.base.timestamps import for_users
 from django_backwave.core.celery import BEAT_JOB
 from django_backwave.core.states import SUCCEEDED, UNFINISHED, ReadyPhase
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab.times import Every
+from django_backwave.features.schedules.crontab.rules import Every
 from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.reads import Condition, LastJob, Status
-from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.models import Job
 
 _BADGES = {

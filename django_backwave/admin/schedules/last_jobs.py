@@ -10,8 +10,8 @@ from django_backwave.admin.common.filters import named
 from django_backwave.admin.common.links import address, job_link, linked
 from django_backwave.admin.common.paging import Walk, read_page
 from django_backwave.admin.common.table import TEXT, Table
-from django_backwave.admin.jobs import page
-from django_backwave.admin.jobs.rows import state_cell
+from django_backwave.admin.jobs import detail_page
+from django_backwave.admin.jobs.list_cells import state_cell
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.schedules.display import Shown, has_only_sent, sent_badge
 from django_backwave.features.schedules.beat_tasks import tasks_sent_by
@@ -54,7 +54,7 @@ def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | Non
                 job_link(job.pk, schedule.site),
                 sent_badge() if has_only_sent(job) else state_cell(job, details[job.pk]),
                 display.when(job.enqueued_at, now),
-                page.took(job, now, is_discarded=details[job.pk].is_discarded),
+                detail_page.took(job, now, is_discarded=details[job.pk].is_discarded),
             ]
             for job in found
         ],

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave import shards
 from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.common.links import address, back_or
-from django_backwave.admin.later import later
+from django_backwave.admin.lazy_imports import later
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
@@ -30,33 +30,33 @@ from django_backwave.store.database.transactions import committing
 if TYPE_CHECKING:
     from django_backwave import schedules
     from django_backwave.admin.common import display
-    from django_backwave.admin.jobs import operations, page
+    from django_backwave.admin.jobs import detail_page, operations
     from django_backwave.admin.schedules import display as schedule_display
     from django_backwave.admin.schedules import forms as schedule_forms
     from django_backwave.admin.schedules import last_jobs
     from django_backwave.features.schedules import crontab
     from django_backwave.features.schedules import declared as declarations
+    from django_backwave.features.schedules import definition as scheduling
     from django_backwave.features.schedules import reads as schedule_reads
-    from django_backwave.features.schedules import schedule as scheduling
     from django_backwave.features.schedules.store import operate as schedule_store
-    from django_backwave.monitoring.reads import phases as phase_reads
-    from django_backwave.store.reads import generations, monitor
+    from django_backwave.monitoring.reads import ready_phases as phase_reads
+    from django_backwave.store.reads import generations, lookups
 else:
     crontab = later("features.schedules.crontab")
     declarations = later("features.schedules.declared")
     display = later("admin.common.display")
     generations = later("store.reads.generations")
     last_jobs = later("admin.schedules.last_jobs")
-    monitor = later("store.reads.monitor")
+    lookups = later("store.reads.lookups")
     operations = later("admin.jobs.operations")
-    page = later("admin.jobs.page")
-    phase_reads = later("monitoring.reads.phases")
+    detail_page = later("admin.jobs.detail_page")
+    phase_reads = later("monitoring.reads.ready_phases")
     schedule_display = later("admin.schedules.display")
     schedule_forms = later("admin.schedules.forms")
     schedule_reads = later("features.schedules.reads")
     schedule_store = later("features.schedules.store.operate")
     schedules = later("schedules")
-    scheduling = later("features.schedules.schedule")
+    scheduling = later("features.schedules.definition")
 
 #: Whoever has it can run every job with any arguments, so no other permission includes it.
 STORE = "django_backwave.store_schedule"
@@ -158,13 +158,20 @@ class ScheduleAdmin(ReadOnlyAdmin):
             row.name,
             schedule=shown,
             arguments=arguments,
-            reasons=page.for_user(schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)),
+            reasons=detail_page.for_user(
+                schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)
+            ),
             last_jobs=last_jobs.table(request, shown, self.admin_site),
             times=list(map(schedule_display.time_cells, status.upcoming(5))),
             doubts=crontab.doubts(status.rule) if status.rule else [],
             actions=[
-                (display.instant(each.at), each.actor or NOTHING, page.verb(each), page.result(each))
-                for each in monitor.actions_on_schedule(row.id, using=jobs_database())
+                (
+                    display.instant(each.at),
+                    each.actor or NOTHING,
+                    detail_page.verb(each),
+                    detail_page.result(each),
+                )
+                for each in lookups.actions_on_schedule(row.id, using=jobs_database())
             ],
         )
 

@@ -11,23 +11,23 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 from uuid import UUID
 
-from django_backwave.amqp import copies
-from django_backwave.amqp.consuming.calls import call
+from django_backwave.amqp import duplicates
+from django_backwave.amqp.consuming.handler_call import call
+from django_backwave.amqp.current_link import logger
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver
 from django_backwave.amqp.store import inbox
 from django_backwave.client import hooks
 from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
-from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_outage, lock_timed_out, one_line, took_too_long
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
+from django_backwave.store.settle.atomic import DatabaseBusy, cause_of
 from django_backwave.worker import clock, startup_context
-from django_backwave.worker.database.replacing import after_error
+from django_backwave.worker.database.reconnect import after_error
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.clean_up import CleanUp
+from django_backwave.worker.running.cleanup import CleanUp
 from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.threads import base_context
 
@@ -243,9 +243,9 @@ class Applier[Delivery: Delivered]:
         if not left_out:
             return
         queue = self._receiver.queue
-        found = [copies.Copy(each.id, each.row, each.digest) for each in left_out]
+        found = [duplicates.Copy(each.id, each.row, each.digest) for each in left_out]
         try:
-            self._insist(partial(copies.record, queue, found, using=self._using))
+            self._insist(partial(duplicates.record, queue, found, using=self._using))
         except Exception as error:
             line = "action=copies_uncounted queue=%s messages=%s error=%s: %s"
             logger.warning(

@@ -9,7 +9,7 @@ from typing import Any
 import pika
 from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker, StreamLostError
 
-from django_backwave.amqp.outbound import data_of
+from django_backwave.amqp.outgoing_validation import data_of
 from django_backwave.amqp.rabbit.connection import NOT_FOUND, words_of
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused, MessageReturned

@@ -11,7 +11,7 @@ from typing import Any
 import pika
 from pika.adapters.select_connection import IOLoop
 
-from django_backwave.amqp.broker import Broker
+from django_backwave.amqp.broker_settings import Broker
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from django_backwave.amqp.broker import Broker
+from django_backwave.amqp.broker_settings import Broker
+from django_backwave.amqp.current_link import logger
 from django_backwave.amqp.incoming import Message, as_instant, as_json
-from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, words_of
-from django_backwave.amqp.rabbit.survey import DECLARED_WITH
+from django_backwave.amqp.rabbit.queue_inspection import DECLARED_WITH
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.logs import warn_once
 from django_backwave.store.database import clock

@@ -7,8 +7,8 @@ are sent again one by one, on a connection of their own, where the guilty one di
 import threading
 from collections.abc import Callable, Sequence
 
-from django_backwave.amqp.broker import Broker
-from django_backwave.amqp.links import Answers, Link, logger
+from django_backwave.amqp.broker_settings import Broker
+from django_backwave.amqp.current_link import Answers, Link, logger
 from django_backwave.amqp.rabbit.channel import BrokenOff
 from django_backwave.amqp.rabbit.sender import Sender
 from django_backwave.core.bridge import Outbound

@@ -9,8 +9,8 @@ from functools import partial
 
 import pika
 
-from django_backwave.amqp.broker import Broker
-from django_backwave.amqp.links import Answers
+from django_backwave.amqp.broker_settings import Broker
+from django_backwave.amqp.current_link import Answers
 from django_backwave.amqp.rabbit.channel import Channel, Sending
 from django_backwave.amqp.rabbit.connection import Connection, words_of
 from django_backwave.core.bridge import Outbound

@@ -1,1 +1,1 @@
-"""The writes of messages: ``inbox.py`` remembers incoming ones, ``sequences.py`` orders outgoing ones."""
+"""The writes of messages: ``inbox.py`` remembers incoming ones, ``message_sequences.py`` orders outgoing ones."""

@@ -14,15 +14,15 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Job, Key, Received
 from django_backwave.models.fields import by_instant
-from django_backwave.store import keys
-from django_backwave.store.atomic import DatabaseBusy, handlers_transaction, kept_open
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, lock_wait, writing
 from django_backwave.store.database.upsert import insert_new
-from django_backwave.store.enqueue import add_one
-from django_backwave.store.retention import LOCK_WAIT, LONGEST_KEEP
+from django_backwave.store.enqueue.enqueue import add_one
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.maintenance.retention import LOCK_WAIT, LONGEST_KEEP
+from django_backwave.store.settle.atomic import DatabaseBusy, handlers_transaction, kept_open
 
 #: The rows that one prune deletes.
 SLICE = 10_000

@@ -3,11 +3,11 @@
 - Set-up: ``project.py`` finds the app, ``discovery.py`` and ``definitions.py`` give each task its job, and
   ``beat.py`` makes schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
 - Sending: ``transport.py`` hands one of the ``messages.py`` to ``sending.py``, over a ``connection.py``.
-- Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``starts.py``, and calls
-  Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``ends.py`` stores an end from outside.
-- ``soft_limit.py`` interrupts a task, ``other_brokers.py`` warns, and ``private.py`` has Celery's internals.
-- ``silent_workers.py`` reports a dead worker's revoked tasks, and ``printing.py`` serves ``--logfile``.
-- ``self_test.py`` tries those at a worker's start. ``reprs.py`` tells the admin which arguments to hide.
+- Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``start_marks.py``, and calls
+  Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``untraced_outcomes.py`` stores an end from outside.
+- ``soft_limit.py`` interrupts a task, ``other_brokers.py`` warns, and ``private_api.py`` has Celery's internals.
+- ``silent_workers.py`` reports a dead worker's revoked tasks, and ``stdout_redirect.py`` serves ``--logfile``.
+- ``self_test.py`` tries those at a worker's start. ``argument_reprs.py`` tells the admin which arguments to hide.
 - ``control.py`` and ``revoke.py`` answer ``app.control``. Importing this package makes ``backwave://`` known.
 """
 

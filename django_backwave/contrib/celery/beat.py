@@ -6,7 +6,7 @@ from typing import Any
 from celery import schedules
 from celery.beat import Scheduler
 
-from django_backwave.client.builtin import builtin
+from django_backwave.client.builtin_jobs import builtin
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH

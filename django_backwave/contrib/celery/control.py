@@ -29,12 +29,12 @@ from django_backwave.core.states import PENDING, UNFINISHED, JobState
 from django_backwave.core.user_input import SHORT_ID
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
-from django_backwave.store import celery as store
 from django_backwave.store.database import clock
-from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import will_write
+from django_backwave.store.database.unresponsive import unless_silent
 from django_backwave.store.operate import actions
-from django_backwave.store.reads.monitor import live_workers
+from django_backwave.store.reads.lookups import live_workers
+from django_backwave.store.running import celery_marks as store
 
 logger = get_logger("celery")
 

@@ -4,14 +4,14 @@ from importlib import import_module
 
 from django_backwave import conf
 from django_backwave.client import registry
-from django_backwave.contrib.celery import definitions, private, project
+from django_backwave.contrib.celery import definitions, private_api, project
 from django_backwave.exceptions import DuplicateJobName
 
 
 def register() -> None:
     """Register the tasks that the app has by now. Raises what their modules raise, and InvalidJob."""
     app = project.app()
-    with private.same_current_app(), private.without_django_setup():
+    with private_api.same_current_app(), private_api.without_django_setup():
         app.loader.import_default_modules()
         for module in project.flags.get("modules", ()):
             import_module(module)

@@ -8,14 +8,14 @@ from typing import Any
 from celery import states
 
 from django_backwave.client.context import JobContext
-from django_backwave.contrib.celery import private, project, sending
+from django_backwave.contrib.celery import private_api, project, sending
 from django_backwave.contrib.celery.definitions import UNLOCK
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
 from django_backwave.core.keys import Intent, OnConflict, Window
-from django_backwave.store import celery as store
-from django_backwave.store import keys
-from django_backwave.store.atomic import lock_job
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.running import celery_marks as store
+from django_backwave.store.settle.atomic import lock_job
 
 
 class Held:
@@ -95,5 +95,5 @@ class Held:
             return False
         revoked: bool = project.state_of(self._request.task.backend, message.id) == states.REVOKED
         if revoked and message.name in project.app().tasks:
-            private.announce_revoked(message.request(), "revoked")
+            private_api.announce_revoked(message.request(), "revoked")
         return revoked

@@ -8,9 +8,9 @@ from django_backwave.core.outcome import TIMED_OUT_CLASS, path_of_class
 from django_backwave.core.states import FAILURES, AttemptOutcome
 from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import Retry
-from django_backwave.store import celery as store
-from django_backwave.store.reads.monitor import attempts_before
-from django_backwave.worker.database import use
+from django_backwave.store.reads.lookups import attempts_before
+from django_backwave.store.running import celery_marks as store
+from django_backwave.worker.database import session_changes
 
 
 class TaskRetry(Retry):
@@ -40,7 +40,7 @@ class Past(NamedTuple):
     abandoned: AttemptKey | None = None
 
 
-@use.ours()
+@session_changes.ours()
 def read(context: JobContext) -> Past:
     """Return the past of an attempt."""
     marks = store.marks_of(context.job_id, using=context.database)

@@ -5,19 +5,19 @@ from uuid import UUID
 
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job
-from django_backwave.store import celery
 from django_backwave.store.operate import actions, locks
+from django_backwave.store.running import celery_marks
 
 
 def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
     """Cancel jobs, but let the tasks that have started go on. Those get a mark, which stops their retries."""
     with locks.of_jobs(list(job_ids), using=using):
         states = actions.locked_states(job_ids, using)
-        started = celery.started(job_ids, using=using)
+        started = celery_marks.started(job_ids, using=using)
         running = Job.objects.using(using).filter(pk__in=started, state=JobState.RUNNING.value)
         spared = {
             id: attempt for id, attempt in running.values_list("pk", "attempt") if started[id] == attempt
         }
-        celery.mark(spared, celery.REVOKED, using=using)
+        celery_marks.mark(spared, celery_marks.REVOKED, using=using)
         ids = [id for id, state in states.items() if state in UNFINISHED and id not in spared]
         actions.cancel(ids, actor=actor, using=using)

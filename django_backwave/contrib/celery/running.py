@@ -22,7 +22,15 @@ from django.db import connections
 
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
-from django_backwave.contrib.celery import definitions, ends, history, private, project, sending, starts
+from django_backwave.contrib.celery import (
+    definitions,
+    history,
+    private_api,
+    project,
+    sending,
+    start_marks,
+    untraced_outcomes,
+)
 from django_backwave.contrib.celery.definitions import UNLOCK
 from django_backwave.contrib.celery.follow_ups import Held
 from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
@@ -33,13 +41,13 @@ from django_backwave.core.celery import retry_message
 from django_backwave.core.outcome import EXPIRED_CAUSE, path_of_class
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
-from django_backwave.store import celery as store
-from django_backwave.store.atomic import DatabaseBusy, cause_of, handlers_transaction
 from django_backwave.store.database.errors import in_doubt, is_of_database, one_line
+from django_backwave.store.running import celery_marks as store
+from django_backwave.store.settle.atomic import DatabaseBusy, cause_of, handlers_transaction
 from django_backwave.worker import clock
-from django_backwave.worker.database import use
+from django_backwave.worker.database import session_changes
 from django_backwave.worker.database.connections import drop_broken
-from django_backwave.worker.database.replacing import after_error
+from django_backwave.worker.database.reconnect import after_error
 from django_backwave.worker.running.errors import died_of_stop, storable
 from django_backwave.worker.running.outcomes import EndAsCancelled
 
@@ -176,7 +184,7 @@ class _Attempt:
         if past.timed_out:
             error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
             with _reporting():
-                ends.time_out(self.request, error)
+                untraced_outcomes.time_out(self.request, error)
             if not self._delivery.again:
                 self._give_up(error)
             self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
@@ -191,8 +199,8 @@ class _Attempt:
             if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
-        with _reporting(), ends.despite_hooks(self.request):
-            self.request.on_failure(ends.info_of(error))
+        with _reporting(), untraced_outcomes.despite_hooks(self.request):
+            self.request.on_failure(untraced_outcomes.info_of(error))
         if not any(each.message.id == self.request.id for each in self._held.jobs):  # by retry_on_worker_lost
             self._give_up(error)
         return self._complete(states.RETRY)
@@ -205,12 +213,12 @@ class _Attempt:
         if request.expires and request.expires < max(filter(None, [self._app.now(), request.eta])):
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
-        if not starts.mark(self._context):
+        if not start_marks.mark(self._context):
             raise Snooze(1)  # the settle finds the cancel request, or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
         soft = soft if soft and project.has_time_limits() else None
-        tracer = private.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
+        tracer = private_api.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 result, info, seconds, text = tracer(*_call_of(request))
@@ -222,7 +230,7 @@ class _Attempt:
             try:
                 self._fail(error)
             except Exception:  # another attempt would repeat a task that has ended, or call it lost
-                logger.exception(ends.NOT_STORED, self._context.job_id)
+                logger.exception(untraced_outcomes.NOT_STORED, self._context.job_id)
                 self._give_up(error)
         # The body has returned, and then something else has failed, such as storing the result.
         if info and info.state != states.IGNORED and self._done is not None:
@@ -238,7 +246,9 @@ class _Attempt:
     def call(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. An atomic task's transaction stays open if that returns."""
         self.entered = True
-        body = partial(use.limited, body, most=_most_reuses(self._app))  # as Celery's Django fixup has it
+        body = partial(
+            session_changes.limited, body, most=_most_reuses(self._app)
+        )  # as Celery's Django fixup has it
         try:
             value = self._atomically(body) if self._definition.atomic else body()
         except Ignore:
@@ -306,7 +316,7 @@ class _Attempt:
             self._context._notes.expected = isinstance(error, tuple(self._task.throws))
             self._give_up(error)
         if state == states.IGNORED and self._held.continues_the_task:
-            ends.lift_revoke(self.request)
+            untraced_outcomes.lift_revoke(self.request)
         if state == states.RETRY and not held:
             self._fail(GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry()."))
         if state == states.RETRY and len(held) == 1 and held[0].message.repeats(self._message):
@@ -329,7 +339,7 @@ class _Attempt:
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs with this job's success, so that each exists once."""
         if self._done is None and not self._held.jobs:
-            starts.note_success(self._context)
+            start_marks.note_success(self._context)
             return output
         sending.holder.set(None)
         self._held.drop_revoked_steps()
@@ -350,7 +360,7 @@ class _Attempt:
         """Tell Celery of a failure that its tracer has not stored, and give the job up."""
         logger.error("action=task_failed name=%s task=%s", self.request.name, self.request.id, exc_info=error)
         self._held.jobs = []
-        ends.store_failure(self.request, error)
+        untraced_outcomes.store_failure(self.request, error)
         self._give_up(error)
 
     def _give_up(self, error: BaseException) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Runs a made-up task in memory, through the private parts of Celery that ``running.py`` and ``ends.py`` use.
+"""Runs a made-up task in memory, through the private parts of Celery that ``running.py`` and ``untraced_outcomes.py`` use.
 
 A Celery that has changed one of them could dead-letter tasks that have succeeded, so no worker may start.
 The task has an app and a result backend of its own, and none of the project's receivers hears of it.
@@ -19,10 +19,10 @@ from celery.worker.request import Request
 from django.core.management.base import CommandError
 from kombu import serialization
 
-from django_backwave.contrib.celery import ends, private
+from django_backwave.contrib.celery import private_api, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.worker import clock
-from django_backwave.worker.untraced import quiet_headers
+from django_backwave.worker.suppress_tracing import quiet_headers
 
 #: The versions that our tests pass with, as pip takes them.
 TESTED = "celery>=5.3.6,<5.8"
@@ -68,7 +68,7 @@ class _Trial:
     def _traced(self, error: Exception | None = None) -> tuple[Any, ...]:
         request, self._task.error = self._request, error
         request.on_accepted(os.getpid(), clock.monotonic())
-        tracer = private.tracer_of(self._task, hostname=request.hostname, is_kept=False)
+        tracer = private_api.tracer_of(self._task, hostname=request.hostname, is_kept=False)
         result, info, seconds, text = tracer(request.id, request.args, request.kwargs, request.request_dict)
         Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         return (info.state, info.retval) if info else (result, text)
@@ -88,16 +88,16 @@ class _Trial:
     def time_out(self) -> None:
         _, soft = self._request.time_limits
         self._request.on_timeout(True, soft)
-        ends.time_out(self._request, TimeLimitExceeded(1))
+        untraced_outcomes.time_out(self._request, TimeLimitExceeded(1))
         _expect(self._backend.state, states.FAILURE)
 
     def lose(self) -> None:
-        self._request.on_failure(ends.info_of(WorkerLostError()))
+        self._request.on_failure(untraced_outcomes.info_of(WorkerLostError()))
         _expect(self._backend.state, states.FAILURE)
 
     def revoke(self) -> None:
-        _expect(private.context_of(self._request).id, self._request.id)
-        private.announce_revoked(self._request, "revoked")
+        _expect(private_api.context_of(self._request).id, self._request.id)
+        private_api.announce_revoked(self._request, "revoked")
         _expect(self._backend.state, states.REVOKED)
 
 
@@ -127,13 +127,13 @@ def _run_once() -> None:
     part, level = "signals", logging.root.manager.disable
     logging.disable()
     try:
-        with private.without_receivers():
+        with private_api.without_receivers():
             part = "set-up of a worker"
             # Nothing of the project's: not its settings, its loader or Django's fixup.
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
             )
-            private.try_set_up(app)
+            private_api.try_set_up(app)
             for name, use in _PARTS.items():
                 part = "Request"
                 trial = _Trial(app)

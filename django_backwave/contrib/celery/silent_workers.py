@@ -1,7 +1,7 @@
 """Reports a cancelled task as REVOKED when the worker that should stop it has gone silent.
 
 Only the result changes. The worker may be frozen and not dead, so the job keeps its lease, its key and its
-place under limits. When the job ends, ``ends.py`` sends ``task_revoked`` and tells the chord, once.
+place under limits. When the job ends, ``untraced_outcomes.py`` sends ``task_revoked`` and tells the chord, once.
 """
 
 from collections.abc import Collection
@@ -15,14 +15,14 @@ from django.db.models import Expression, QuerySet
 
 from django_backwave import shards
 from django_backwave.client import discovery
-from django_backwave.contrib.celery import ends, private, project
+from django_backwave.contrib.celery import private_api, project, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
-from django_backwave.store import celery as store
 from django_backwave.store.database import clock
-from django_backwave.store.reads.monitor import SILENCE
+from django_backwave.store.reads.lookups import SILENCE
+from django_backwave.store.running import celery_marks as store
 from django_backwave.worker.add_on import AddOn, Swept
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
@@ -39,7 +39,7 @@ def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
             with shards.in_database(shards.known(using)):
                 _store_result(Message.of_row(job).request())
         except Exception:  # the end of the job's lease stores it again
-            logger.exception(ends.NOT_STORED, job.pk)
+            logger.exception(untraced_outcomes.NOT_STORED, job.pk)
 
 
 def _with_silent_worker(using: str) -> Any:
@@ -52,7 +52,7 @@ def _store_result(request: Any) -> None:
     if request.store_errors and project.state_of(backend, request.id) not in states.READY_STATES:
         # Not mark_as_revoked(), which would count the task in its chord a second time.
         error = TaskRevokedError("revoked")
-        backend.store_result(request.id, error, states.REVOKED, request=private.context_of(request))
+        backend.store_result(request.id, error, states.REVOKED, request=private_api.context_of(request))
 
 
 def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:

@@ -5,8 +5,8 @@ from typing import Any
 
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.features.runners import batches
+from django_backwave.features.runners.parent_execution import WatchingExecution
 from django_backwave.features.runners.pool import Lifetime, RunnerPool
-from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime

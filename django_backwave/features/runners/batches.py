@@ -9,8 +9,8 @@ last attempt that it has taken is ever stopped or killed.
 from functools import partial
 
 from django_backwave.core.protocol import Report
+from django_backwave.features.runners.parent_execution import WatchingExecution
 from django_backwave.features.runners.runner import Runner
-from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 

@@ -11,7 +11,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.worker.running.slots import Slots
-from django_backwave.worker.untraced import own_thread
+from django_backwave.worker.suppress_tracing import own_thread
 from django_backwave.worker.worker import CLOSE_WITHIN, Worker
 
 

@@ -20,7 +20,7 @@ from django_backwave.core.user_input import cleaned, nearest
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import rule_of
 from django_backwave.features.schedules.decide import CODE, STORED, ScheduleRule
-from django_backwave.features.schedules.schedule import (
+from django_backwave.features.schedules.definition import (
     Schedule,
     check_schedule_name,
     check_shard,

@@ -4,8 +4,8 @@ from datetime import date, datetime
 
 from django.conf import settings
 
-from django_backwave.base.instants import for_users
-from django_backwave.client.arguments.annotated import reads_rows, shapes_of
+from django_backwave.base.timestamps import for_users
+from django_backwave.client.arguments.coercion import reads_rows, shapes_of
 from django_backwave.client.jobs import BackWaveTask
 
 

@@ -16,8 +16,8 @@ from django.db.models.functions import Lower
 from django_backwave import shards
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.ids import made_at
-from django_backwave.base.instants import to_utc
-from django_backwave.base.wordings import reason
+from django_backwave.base.timestamps import to_utc
+from django_backwave.base.why_messages import reason
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SOON
 from django_backwave.core.states import GIVEN_UP, SUCCEEDED, UNFINISHED
@@ -31,7 +31,7 @@ from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 from django_backwave.store.reads.pauses import MOST_NAMED
 
 #: The most stored schedules that a status lists of each kind, and the most that are searched for unknown or
@@ -244,7 +244,7 @@ class Survey:
 
     @cached_property
     def _workers(self) -> list[Worker]:
-        return monitor.live_workers(using=self._using, now=self.at)
+        return lookups.live_workers(using=self._using, now=self.at)
 
     @cached_property
     def _served(self) -> tuple[set[str], set[str]]:

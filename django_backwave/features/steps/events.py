@@ -23,7 +23,7 @@ from django_backwave.logs import get_logger, quoted
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
-    from django_backwave.features.steps.targets import Keyed
+    from django_backwave.features.steps.event_targets import Keyed
     from django_backwave.models import Job
 
 logger = get_logger("jobs")
@@ -66,7 +66,7 @@ def send_event(
         'ana'
     """
     # This module may load before the models.
-    from django_backwave.features.steps import rivals, targets
+    from django_backwave.features.steps import competing_events, event_targets
     from django_backwave.features.steps.store import events
     from django_backwave.store.database.locking import writing
 
@@ -78,7 +78,7 @@ def send_event(
     using = using or (_database_of(job) if keyed is None else _database_of_key(job, for_call))
     _refuse_foreign_transaction(using)
     will_write(using)
-    row = targets.by_key(job, keyed, using) if keyed else targets.by_id(_id_of(job), using)
+    row = event_targets.by_key(job, keyed, using) if keyed else event_targets.by_id(_id_of(job), using)
     task = job if isinstance(job, BackWaveTask) else _task_of(row, name)
     text = _encoded(task, name, value)
     if row is None:
@@ -93,7 +93,7 @@ def send_event(
     with writing(using) if unless_late else nullcontext():
         if unless_late and (
             row.state not in UNFINISHED
-            or events.is_late(row.pk, name, partial(rivals.of, task, name), using=using)
+            or events.is_late(row.pk, name, partial(competing_events.of, task, name), using=using)
         ):
             return False
         events.send(row.pk, name, text, using=using)
@@ -116,7 +116,7 @@ async def asend_event(
 
 
 def _keyed(task: object, name: str, key: Any, for_call: Any) -> Keyed | None:
-    from django_backwave.features.steps import targets
+    from django_backwave.features.steps import event_targets
 
     if key is None and for_call is None:
         return None
@@ -127,12 +127,12 @@ def _keyed(task: object, name: str, key: Any, for_call: Any) -> Keyed | None:
         raise InvalidEvent(f"With {how}=, send_event() takes the function that has @job, got {shown(task)}.")
     _check_declared(task, name)
     if key is None:
-        return targets.key_of_call(task, for_call)
-    return targets.Keyed(check_key(key, "key of send_event()"))
+        return event_targets.key_of_call(task, for_call)
+    return event_targets.Keyed(check_key(key, "key of send_event()"))
 
 
 def _refuse_foreign_transaction(using: str) -> None:
-    from django_backwave.store import enqueue
+    from django_backwave.store.enqueue import enqueue
 
     try:
         enqueue.refuse_foreign_transaction(using)

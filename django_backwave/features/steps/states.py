@@ -3,7 +3,7 @@
 from typing import Any
 from uuid import UUID
 
-from django_backwave.base.instants import for_users
+from django_backwave.base.timestamps import for_users
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, Kind, StepInfo, kind_of
 from django_backwave.features.steps import values

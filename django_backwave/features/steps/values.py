@@ -17,11 +17,11 @@ from django.db.models import Model, QuerySet
 from django.utils.functional import LazyObject, Promise
 
 from django_backwave.client import payload, results
-from django_backwave.client.arguments import rows
-from django_backwave.client.arguments.reading import Reader
+from django_backwave.client.arguments import model_references
+from django_backwave.client.arguments.decode import Reader
+from django_backwave.client.arguments.encode import TooLarge, Writer
 from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.arguments.tags import TYPED, Tagged, escaped, unescaped
-from django_backwave.client.arguments.writing import TooLarge, Writer
+from django_backwave.client.arguments.type_tags import TYPED, Tagged, escaped, unescaped
 from django_backwave.core.jsontext import decode_json, encode_json
 
 if TYPE_CHECKING:
@@ -67,11 +67,13 @@ def decode(task: BackWaveTask, text: str) -> Any:
     """Return a stored value, with its rows as they are now. Raises InvalidArguments."""
     if not is_typed(text):
         return decode_json(text)
-    stored, references = with_tags(text), dict[rows.Reference, Model]()
+    stored, references = with_tags(text), dict[model_references.Reference, Model]()
     value = _ValueReader(task, lambda each: references.setdefault(each, each.unread())).value(stored)
     if not references:
         return value
-    return _ValueReader(task, rows.fetch(references, may_be_gone=lambda _: True).__getitem__).value(stored)
+    return _ValueReader(
+        task, model_references.fetch(references, may_be_gone=lambda _: True).__getitem__
+    ).value(stored)
 
 
 class _ValueWriter(Writer):

@@ -16,21 +16,21 @@ from django_backwave.core.steps import Kind, StepRecord, word_of
 from django_backwave.exceptions import (
     Snooze,
 )
-from django_backwave.features.steps.course import Course, with_result
+from django_backwave.features.steps.attempt_state import Course, with_result
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store.marks import lock_waits
 from django_backwave.store.database import clock
-from django_backwave.worker.database import use
+from django_backwave.worker.database import session_changes
 
 
-@use.ours()
+@session_changes.ours()
 def sleep(course: Course, length: Any, step: StepRecord) -> StepRecord:
     """Record the end of a sleep, or end the attempt until then."""
     step, left = _timed(course, step, length)
     return _wait(course, step, left) if left > 0 else course.marks.write(step._replace(done=True))
 
 
-@use.ours()
+@session_changes.ours()
 def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
     """Record the oldest of these events or the time-out, or else end the attempt until one has come."""
     step, left = _timed(course, step, timeout)  # first, so that an event that has come in time is seen

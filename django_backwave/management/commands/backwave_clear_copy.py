@@ -11,7 +11,7 @@ from django.db.models import QuerySet
 
 from django_backwave import conf
 from django_backwave.amqp.sequences import flush_of
-from django_backwave.amqp.store import sequences
+from django_backwave.amqp.store import message_sequences
 from django_backwave.client import discovery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import REQUEUEABLE, UNFINISHED
@@ -19,18 +19,18 @@ from django_backwave.features.schedules.decide import Row
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Survey
 from django_backwave.features.schedules.store.operate import set_paused
-from django_backwave.management.database import usable_database
-from django_backwave.management.output import EscapingCommand
+from django_backwave.management.database_check import usable_database
+from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.models import Job, Lease, Outgoing
+from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import VENDORS, address_of, watched
 from django_backwave.store.database.errors import one_line
-from django_backwave.store.ends import DISCARDED
-from django_backwave.store.expire import expire_dead
+from django_backwave.store.maintenance.expire import expire_dead
 from django_backwave.store.operate.actions import cancel
+from django_backwave.store.operate.bulk import SLICE
 from django_backwave.store.operate.discard import discard
-from django_backwave.store.operate.matching import SLICE
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 
 ACTOR = "backwave_clear_copy"
 
@@ -109,11 +109,11 @@ def _described(using: str) -> str:
 
 def _refuse_in_use(aliases: list[str]) -> None:
     for using in aliases:
-        workers = [each.name for each in monitor.live_workers(using=using)]
-        if live := workers + [each.name for each in monitor.live_consumers(clock.read(using), using=using)]:
+        workers = [each.name for each in lookups.live_workers(using=using)]
+        if live := workers + [each.name for each in lookups.live_consumers(clock.read(using), using=using)]:
             raise CommandError(
                 f"Nothing was changed: {_described(using)} may be production, because {live[0]} works on it. "
-                f"If it is a copy, stop its workers and consumers, and wait {monitor.SILENCE:.0f} seconds."
+                f"If it is a copy, stop its workers and consumers, and wait {lookups.SILENCE:.0f} seconds."
             )
 
 
@@ -142,7 +142,7 @@ def _clear(using: str) -> None:
 
     for row in _active_schedules(using):
         set_paused(row, True, actor=ACTOR, using=using)
-    in_slices(Outgoing.objects.using(using).all(), partial(sequences.discard, flush_of=flush_of))
+    in_slices(Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=flush_of))
     # Celery's result backend may still be production's, and its errbacks would be new jobs.
     in_slices(_unfinished(using), partial(cancel, tell_celery=False))
     for worker in set(Lease.objects.using(using).values_list("worker", flat=True)):

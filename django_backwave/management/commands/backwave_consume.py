@@ -8,8 +8,8 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_backwave import system
-from django_backwave.amqp.broker import Broker, configured
-from django_backwave.amqp.links import logger
+from django_backwave.amqp.broker_settings import Broker, configured
+from django_backwave.amqp.current_link import logger
 from django_backwave.amqp.receivers import Receiver, declared
 from django_backwave.client import hooks
 from django_backwave.client.discovery import discover
@@ -17,17 +17,17 @@ from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.console import log_to_console
-from django_backwave.management.database import usable_database, wait_for_database
-from django_backwave.management.reloader import RELOAD_TIMEOUT, START_AGAIN, reloader_pid, reloading
-from django_backwave.management.serving import (
+from django_backwave.management.database_check import usable_database, wait_for_database
+from django_backwave.management.long_running import (
     MOST_MEGABYTES,
     enough_memory,
     try_heartbeat_file,
 )
+from django_backwave.management.reloader import RELOAD_TIMEOUT, START_AGAIN, reloader_pid, reloading
 from django_backwave.management.sharding import ShardSafeCommand
 from django_backwave.worker import startup_context
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.ending import end_process
+from django_backwave.worker.processes.termination import end_process
 
 if TYPE_CHECKING:
     from django_backwave.amqp.consuming.consumer import Consumer
@@ -167,7 +167,7 @@ def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
 
 
 def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
-    from django_backwave.amqp.rabbit.survey import STREAM_LOSES, STREAM_REMEDY, survey
+    from django_backwave.amqp.rabbit.queue_inspection import STREAM_LOSES, STREAM_REMEDY, survey
 
     try:
         depths = survey(broker, queues, declare=declare)

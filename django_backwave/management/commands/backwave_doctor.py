@@ -6,11 +6,11 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client import discovery, registry
-from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
-from django_backwave.management.database import other_databases, usable_database
+from django_backwave.management.database_check import other_databases, usable_database
+from django_backwave.management.exit_codes import AnsweringCommand
 from django_backwave.management.sharding import ShardedCommand, named
-from django_backwave.monitoring.bridge import examine_bridge
+from django_backwave.monitoring.bridge_checks import examine_bridge
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
 

@@ -10,7 +10,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client.discovery import discover
 from django_backwave.management import manifest
-from django_backwave.management.output import EscapingCommand
+from django_backwave.management.safe_output import EscapingCommand
 
 if TYPE_CHECKING:
     from django_backwave.management.manifest import Manifest

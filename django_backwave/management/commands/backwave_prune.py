@@ -11,12 +11,12 @@ from django_backwave.client import discovery, registry
 from django_backwave.features.logs import store as logs
 from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
-from django_backwave.management.database import usable_database
+from django_backwave.management.database_check import usable_database
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.monitoring.doctor_checks.results import counted
-from django_backwave.store import keep, retention
 from django_backwave.store.database import clock
-from django_backwave.store.retention import forget_idle, forgettable, prunable
+from django_backwave.store.maintenance import keep_option, retention
+from django_backwave.store.maintenance.retention import forget_idle, forgettable, prunable
 
 DAY = 24 * 3600.0  # seconds
 
@@ -71,7 +71,7 @@ class Command(ShardedCommand):
         ages: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "spared": list(keeps)}
         if options["dry_run"]:
             jobs = prunable(**ages, queues=queues, using=using)
-            jobs += keep.prunable(keeps, keep_done=keep_done, queues=queues, using=using)
+            jobs += keep_option.prunable(keeps, keep_done=keep_done, queues=queues, using=using)
             keys = forgettable(idle_for=idle_for, queues=queues, using=using)
             self._tell("Would delete", jobs, "Would forget", keys)
             return 0, {}
@@ -80,7 +80,7 @@ class Command(ShardedCommand):
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
             retention.note_early_prune(min(given) * DAY, queues=queues, using=using, now=now)
         total = _in_slices(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
-        total += keep.prune(keeps, keep_done=keep_done, queues=queues, using=using)
+        total += keep_option.prune(keeps, keep_done=keep_done, queues=queues, using=using)
         keys = _in_slices(retention.forget, queues=queues, using=using)
         if idle_for is not None:
             keys += forget_idle(idle_for, queues=queues, using=using)

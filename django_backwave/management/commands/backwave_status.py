@@ -8,22 +8,22 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave import conf
-from django_backwave.alerts.look import look
+from django_backwave.alerts.poll import look
 from django_backwave.amqp.reads import Stuck, stuck_reason
 from django_backwave.base.durations import duration
-from django_backwave.base.wordings import reason, visible
+from django_backwave.base.why_messages import reason, visible
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.user_input import without_lists
 from django_backwave.features.schedules.reads import MOST_STORED
-from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
-from django_backwave.management.database import other_databases, usable_database
+from django_backwave.management.database_check import other_databases, usable_database
+from django_backwave.management.exit_codes import AnsweringCommand
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import numbers
 from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
-from django_backwave.monitoring.reads.figures import Bounds, Figures
+from django_backwave.monitoring.reads.metrics import Bounds, Figures
 from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
 

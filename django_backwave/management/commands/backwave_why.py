@@ -10,9 +10,9 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
-from django_backwave.base.wordings import visible
-from django_backwave.management.answering import AnsweringCommand
-from django_backwave.management.database import usable_database
+from django_backwave.base.why_messages import visible
+from django_backwave.management.database_check import usable_database
+from django_backwave.management.exit_codes import AnsweringCommand
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_backwave.base.wordings import listed
+from django_backwave.base.why_messages import listed
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
 from django_backwave.monitoring.reads import limits as reads
 from django_backwave.store.database import clock

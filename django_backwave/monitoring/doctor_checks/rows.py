@@ -17,14 +17,14 @@ from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q, QuerySet
 
-from django_backwave.base.wordings import listed
+from django_backwave.base.why_messages import listed
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
-from django_backwave.store import unreadable
-from django_backwave.store.reads import monitor
+from django_backwave.store.common import quarantine
+from django_backwave.store.reads import lookups
 
 #: Jobs whose history is read by one statement.
 SLICE = 500
@@ -75,7 +75,7 @@ class History:
 
 def ready_rows(limits: Limits, *, using: str) -> list[Row]:
     """Return the first ready jobs of each queue and priority, in the order in which they come due."""
-    tracks = monitor.ready_tracks(limit=MOST_TRACKS, using=using)
+    tracks = lookups.ready_tracks(limit=MOST_TRACKS, using=using)
     share = max(1, limits.rows // max(1, len(tracks)))
     ready = Job.objects.using(using).filter(state=JobState.READY.value)
     found: list[Row] = []
@@ -107,7 +107,7 @@ def _read(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[Row]:
 
 def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
     """Report jobs that have not ended, and that no worker can read."""
-    found = unreadable.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
+    found = quarantine.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
         number = counted(len(found), "job", most=limits.rows)
         columns = sorted({field.name for row in found for field in row.texts})

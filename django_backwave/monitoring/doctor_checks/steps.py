@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import batched
 from uuid import UUID
 
-from django_backwave.base.wordings import listed
+from django_backwave.base.why_messages import listed
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, word_of
 from django_backwave.features.steps.store import marks as steps

@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django_backwave.base.wordings import WORDINGS, listed
+from django_backwave.base.why_messages import WORDINGS, listed
 from django_backwave.models import Worker
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
 from django_backwave.monitoring.doctor_checks.rows import Row
 from django_backwave.store.database import clock
-from django_backwave.store.reads import monitor
-from django_backwave.store.reads.monitor import SILENCE
+from django_backwave.store.reads import lookups
+from django_backwave.store.reads.lookups import SILENCE
 
 #: Silent workers that are looked at.
 MOST = 100
@@ -22,7 +22,7 @@ def check_names(
     """Report jobs, ready or running, whose names neither this code nor a live worker knows."""
     if known is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
-    workers = monitor.live_workers(using=using, now=now)
+    workers = lookups.live_workers(using=using, now=now)
     served = {*known, *(name for worker in workers for name in worker.names)}
     unknown = Counter(row.name for row in rows if row.name not in served)
     if unknown:
@@ -55,7 +55,7 @@ def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterato
 
 def check_pooler(*, using: str, now: datetime | None) -> Iterator[Result]:
     """Advise a direct connection for the workers that connect through a pooler such as PgBouncer."""
-    pooled = [each for each in monitor.live_workers(using=using, now=now) if each.is_pooled]
+    pooled = [each for each in lookups.live_workers(using=using, now=now) if each.is_pooled]
     if pooled:
         yield Result(
             check="pooler",

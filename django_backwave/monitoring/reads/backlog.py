@@ -15,11 +15,11 @@ from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable, require, trusting_first
+from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.pending import ready_jobs
 from django_backwave.store.postgres.scan import scan
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 from django_backwave.store.reads.queues import MOST, Number
 
 #: The most statements with which ``names`` samples the queues.
@@ -74,7 +74,7 @@ def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     if not is_postgres(using):
         return trusting_first(partial(_grouped_heads, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
-    for queue, priority in monitor.ready_tracks(limit=MOST, using=using):
+    for queue, priority in lookups.ready_tracks(limit=MOST, using=using):
         priorities[queue].append(priority)
     waits = scan(None, using=using, now=at).due
     return {queue: (-due_in, priorities[queue]) for queue, due_in in waits.items() if priorities[queue]}

@@ -5,8 +5,8 @@ from itertools import batched
 from uuid import UUID
 
 from django_backwave.models import Job
-from django_backwave.store.ends import DISCARDED
-from django_backwave.store.latches.rows import BATCH
+from django_backwave.store.common.end_columns import DISCARDED
+from django_backwave.store.latches.queries import BATCH
 
 
 def among(job_ids: Collection[UUID], *, using: str) -> set[UUID]:

@@ -12,13 +12,13 @@ from uuid import UUID
 from django.db.models import OuterRef, QuerySet, Subquery
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.instants import to_utc
-from django_backwave.base.wordings import reason
+from django_backwave.base.timestamps import to_utc
+from django_backwave.base.why_messages import reason
 from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Latch
 from django_backwave.reasons import Reason
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 
 
 class KeyWait(NamedTuple):
@@ -42,7 +42,7 @@ def find(running: Iterable[UUID], at: datetime, *, most_parents: int, using: str
     older_ids = {*running, *parents[:most_parents]}
     return [
         wait
-        for batch in batched(older_ids, rows.BATCH)
+        for batch in batched(older_ids, queries.BATCH)
         for wait in _waits(_order_marks(using).filter(parent_id__in=batch), at, using)
     ]
 
@@ -53,19 +53,19 @@ def of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
 
 
 def _order_marks(using: str) -> QuerySet[Latch]:
-    """Return the latches that mark a pair as two generations of a key: see ``store/latches/order.py``."""
+    """Return the latches that mark a pair as two generations of a key: see ``store/latches/generation_order.py``."""
     return Latch.objects.using(using).filter(ended_as=BY_HAND, if_failed=ORDER)
 
 
 def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
-    shut = rows.shut(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
+    shut = queries.shut(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
     holding: Any = marks.alias(
         shut=Subquery(shut.values("pk")[:1]),
-        older_state=rows.column_of("parent_id"),
-        state=rows.column_of("child_id"),
+        older_state=queries.column_of("parent_id"),
+        state=queries.column_of("child_id"),
     ).filter(shut__isnull=False, older_state__in=UNFINISHED, state__in=UNFINISHED)
-    holding = holding.annotate(older_start=rows.column_of("parent_id", "started_at"))
-    pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: rows.BATCH])
+    holding = holding.annotate(older_start=queries.column_of("parent_id", "started_at"))
+    pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: queries.BATCH])
     if not pairs:
         return []
     jobs = _due_replacements([job_id for job_id, _, _ in pairs], at, using)
@@ -83,7 +83,7 @@ def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
 
 def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
     # The conditions are not in the query, where they could lead a planner to the index of all waiting jobs.
-    jobs = rows.jobs(job_ids, using).only("queue", "name", "key", "enqueued_at", "due_at", "expires_at")
+    jobs = queries.jobs(job_ids, using).only("queue", "name", "key", "enqueued_at", "due_at", "expires_at")
     return {
         job.pk: job
         for job in jobs

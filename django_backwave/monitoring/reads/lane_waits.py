@@ -13,18 +13,18 @@ from uuid import UUID
 from django.db.models import Count
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.instants import to_utc
-from django_backwave.base.wordings import reason
+from django_backwave.base.timestamps import to_utc
+from django_backwave.base.why_messages import reason
 from django_backwave.core.limits import Gate, Head, lane_of, limit_of
 from django_backwave.models import Lease, Limit
 from django_backwave.monitoring.reads import limits
-from django_backwave.monitoring.reads.movement import Movement
+from django_backwave.monitoring.reads.stalls import Movement
 from django_backwave.reasons import Reason
+from django_backwave.store.common.pending_jobs import in_lane
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
-from django_backwave.store.pending import in_lane
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 
 #: The most statements that list the lanes of one limit, and of one queue.
 PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50
@@ -182,7 +182,7 @@ def _rooms(gates: Iterable[Gate]) -> Counter[str]:
 
 def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
     """Return the free slots of each queue that has live workers."""
-    workers = monitor.live_workers(using=using, now=at)
+    workers = lookups.live_workers(using=using, now=at)
     held = dict(Lease.objects.using(using).order_by().values_list("worker").annotate(Count("pk")))
     return {
         queue: sum(each.free_slots(held.get(each.name, 0)) for each in serving)

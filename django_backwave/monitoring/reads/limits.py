@@ -9,15 +9,15 @@ from typing import Any
 
 from django.db.models import Count, QuerySet
 
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.core.limits import Gate, Head, lane_of, limit_of, tenant_of
 from django_backwave.core.states import RUNNING
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.readable import is_unreadable
 from django_backwave.reasons import Reason
+from django_backwave.store.common.pending_jobs import in_lane, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.engines import engine
-from django_backwave.store.pending import in_lane, waiting_jobs
 from django_backwave.store.portable.lanes import read_gates
 
 #: The most jobs that are counted ahead of a job in its lane.

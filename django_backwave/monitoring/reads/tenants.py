@@ -5,8 +5,8 @@ from django.db.models import Q
 from django_backwave.core.limits import lane_of
 from django_backwave.models import Limit, Place
 from django_backwave.monitoring.reads.limits import rules
+from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.limits.lanes import queues_with_waiting
-from django_backwave.store.pending import waiting_jobs
 
 
 def is_seen(limit: str, tenant: str, *, using: str) -> bool:

@@ -18,9 +18,9 @@ from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import READY, RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField, readable
-from django_backwave.monitoring.reads.verdicts import UNROUTABLE_IN_LANE
+from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE
+from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock
-from django_backwave.store.pending import waiting_jobs
 
 #: Seconds ahead within which a job that was handed back is due, also if that happens during the read.
 REACH = UNROUTABLE_CAP + 5.0

@@ -18,8 +18,14 @@ from django_backwave import conf
 from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.ids import made_at
-from django_backwave.base.instants import to_utc
-from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason, with_pending_cancel
+from django_backwave.base.timestamps import to_utc
+from django_backwave.base.why_messages import (
+    for_celery,
+    for_sqlite,
+    for_write_lock,
+    reason,
+    with_pending_cancel,
+)
 from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT, SOON
@@ -52,17 +58,17 @@ from django_backwave.monitoring.reads import (
     limits,
     locks,
     sequences,
-    verdicts,
+    wait_verdicts,
 )
 from django_backwave.monitoring.reads.lane_waits import Cause
-from django_backwave.monitoring.reads.movement import Movement
+from django_backwave.monitoring.reads.stalls import Movement
 from django_backwave.reasons import Answer, Reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.operate.pause import pauses
-from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
+from django_backwave.store.reads import generations, lookups, outbox, queues, relatives
 from django_backwave.store.reads.failures import last_errors
 from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
 
@@ -126,7 +132,7 @@ def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
 
 def write_lock(seconds: float, at: datetime | None, *, using: str) -> Reason:
     """Return the reason for a lock that was found. While workers are alive, it is likely an atomic job's."""
-    is_brief = monitor.live_workers(using=using, now=at)
+    is_brief = lookups.live_workers(using=using, now=at)
     return reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
 
 
@@ -144,7 +150,7 @@ def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
             seconds = age(made_at(job_id), at)
     said = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
     yield for_celery(said) if conf.has_celery() else said
-    for each in monitor.actions_on(job_id, limit=MOST_NAMED, using=using):
+    for each in lookups.actions_on(job_id, limit=MOST_NAMED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
         yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=age(each.at, at))
 
@@ -183,9 +189,12 @@ class _Inquiry:
     def _verdict(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
         moves = partial(self._movement.of_queue, job.queue)
-        is_long, since = partial(verdicts.is_too_long, job.queue), seconds_between(job.enqueued_at, self.at)
-        if job.name in verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
-            yield reason(verdicts.PUT_OFF[job.name], seconds=since)
+        is_long, since = (
+            partial(wait_verdicts.is_too_long, job.queue),
+            seconds_between(job.enqueued_at, self.at),
+        )
+        if job.name in wait_verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
+            yield reason(wait_verdicts.PUT_OFF[job.name], seconds=since)
         elif job.state == JobState.READY:
             if is_long(seconds, moves=moves(seconds)):
                 yield reason("late", queue=job.queue, seconds=seconds)
@@ -208,7 +217,7 @@ class _Inquiry:
 
     @cached_property
     def _workers(self) -> list[Worker]:
-        return monitor.live_workers(using=self.using, now=self.at)
+        return lookups.live_workers(using=self.using, now=self.at)
 
     @cached_property
     def _able(self) -> list[Worker]:
@@ -271,7 +280,7 @@ class _Inquiry:
         return said if self.job.state in GIVEN_UP else replace(said, remedy="")
 
     def _discarded(self) -> Reason:
-        actions = monitor.actions_on(self.job.pk, using=self.using)
+        actions = lookups.actions_on(self.job.pk, using=self.using)
         actor = next((each.actor or None for each in actions if each.verb == "discard"), None)
         seconds = self._since(self.job.finished_at)
         return reason("discarded/by" if actor else "discarded", actor=actor, seconds=seconds)
@@ -289,7 +298,7 @@ class _Inquiry:
         # An older action belongs to a cancel that a requeue has undone.
         actors = [
             each.actor
-            for each in monitor.actions_on(job.pk, using=self.using)
+            for each in lookups.actions_on(job.pk, using=self.using)
             if each.verb == "cancel" and asked and to_utc(each.at) >= to_utc(asked)
         ]
         actor = actors[-1] if actors else None
@@ -333,7 +342,7 @@ class _Inquiry:
         for wait in sequences.waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
             moves = self._movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
             is_excused = wait.is_excused(self.at, pauses(names_of=discovery.names_of, using=self.using))
-            if not is_excused and verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+            if not is_excused and wait_verdicts.is_too_long(wait.queue, wait.age, moves=moves):
                 yield wait.reason()
 
     def _behind_key(self) -> Iterator[Reason]:
@@ -343,7 +352,7 @@ class _Inquiry:
             return
         for wait in waits:
             moves = self._movement.of_older_job(wait.older_id, wait.queue, wait.age)
-            if verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+            if wait_verdicts.is_too_long(wait.queue, wait.age, moves=moves):
                 yield wait.reason()
 
     # Running.
@@ -363,7 +372,7 @@ class _Inquiry:
         if (self._since(self.job.started_at) or 0.0) > (
             most := conf.threshold("max_running", self.job.queue)
         ):
-            hung = verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
+            hung = wait_verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
             yield from (each for _, each in hung if each.values["seconds"] > most)
 
     def _with_pending_cancel(self, said: Reason) -> Reason:
@@ -371,10 +380,10 @@ class _Inquiry:
 
     def _running(self) -> Reason:
         job = self.job
-        row = monitor.workers_named([job.worker], using=self.using).get(job.worker)
+        row = lookups.workers_named([job.worker], using=self.using).get(job.worker)
         if row is None:  # a worker deletes its row when it exits, even if a handler hangs
             return reason("worker-silent/gone", until=job.lease_expires_at, worker=job.worker, seconds=None)
-        if (silence := seconds_between(row.seen_at, self.at)) >= monitor.SILENCE:
+        if (silence := seconds_between(row.seen_at, self.at)) >= lookups.SILENCE:
             return reason("worker-silent", until=job.lease_expires_at, worker=job.worker, seconds=silence)
         if job.cancel_requested_at is not None:
             return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
@@ -418,7 +427,7 @@ class _Inquiry:
 
     @cached_property
     def _pause_rows(self) -> list[Pause]:
-        return monitor.pauses_of(self.job.queue, using=self.using)
+        return lookups.pauses_of(self.job.queue, using=self.using)
 
     def _pauses(self) -> Iterator[Reason]:
         for pause in self._pause_rows:
@@ -429,7 +438,7 @@ class _Inquiry:
         job, workers = self.job, self._workers
         if not workers:
             yield reason("no-worker")
-        elif said := verdicts.unserved(workers, job.queue, job.name):
+        elif said := wait_verdicts.unserved(workers, job.queue, job.name):
             yield for_celery(said) if self._is_celery else said
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._able, self.at, using=self.using)
@@ -437,7 +446,7 @@ class _Inquiry:
 
     def _handed_back(self) -> Iterator[Reason]:
         overdue = seconds_between(self.job.due_at, self.at)
-        if self.job.lane is not None and overdue >= verdicts.UNROUTABLE_IN_LANE:
+        if self.job.lane is not None and overdue >= wait_verdicts.UNROUTABLE_IN_LANE:
             return
         if (seconds := self._since(self.job.unroutable_since)) is None:
             late = self._since(self.job.first_due_at)
@@ -464,9 +473,9 @@ class _Inquiry:
         leases = list(live.values_list(*columns, named=True)[:MOST_COUNTED])
         seconds = seconds_between(self.job.due_at, self.at)
         stalled = () if self._movement.of_queue(self.job.queue, seconds) else self._movement.stalled
-        if busy := verdicts.slots_busy(self._able, leases, self.at, stalled=stalled):
+        if busy := wait_verdicts.slots_busy(self._able, leases, self.at, stalled=stalled):
             yield busy
-            yield from verdicts.unleased(self._able)[:MOST_NAMED]
+            yield from wait_verdicts.unleased(self._able)[:MOST_NAMED]
         targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
         skipped = {name for target in targets for name in discovery.names_of(target)}
         ahead = queues.ahead_of(self.job, skipped, most=MOST_COUNTED, at=self.at, using=self.using)

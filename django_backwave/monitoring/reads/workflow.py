@@ -10,7 +10,7 @@ from django.db.models import Q
 from django_backwave.models import Latch
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.latches.rows import BATCH, only_orders
+from django_backwave.store.latches.queries import BATCH, only_orders
 
 #: The search ends at so many jobs, or after so many seconds: a chain costs a statement for each job.
 MOST_JOBS, SECONDS = 30_000, 2.0

@@ -16,7 +16,7 @@ from typing import Any
 from django.db import connections
 from django.db.models import Expression, Func, Value
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LONGEST
 from django_backwave.models.fields import InstantField
 

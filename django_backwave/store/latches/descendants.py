@@ -11,7 +11,7 @@ from django_backwave.core.latches import AFTER_CAUSE, BY_HAND, IfFailed, cancels
 from django_backwave.core.states import CANCELLED, SUCCEEDED
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 
 #: A job that a parent's end has cancelled. An operator's cancel, an expiry and a discard write other causes.
 CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
@@ -23,7 +23,7 @@ def cancelled(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
     latches = _binding(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
     found, level = set[UUID](), parent_ids
     while level:
-        theirs = (latches.filter(parent_id__in=batch) for batch in batched(level, rows.BATCH))
+        theirs = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH))
         level = {id for some in theirs for id in some.values_list("child_id", flat=True)} - found
         found |= level
     return sorted(found)
@@ -33,8 +33,8 @@ def free_to_return(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return those of the cancelled jobs that no other job would cancel again, each after its parents."""
     in_the_way: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
     children = defaultdict[UUID, list[UUID]](list)
-    state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(rows.state_for_children()))
-    for batch in batched(job_ids, rows.BATCH):
+    state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
+    for batch in batched(job_ids, queries.BATCH):
         latches = _binding(using).filter(child_id__in=batch)
         for child, parent, if_failed, its in latches.values_list("child_id", "parent_id", "if_failed", state):
             if its in (None, CANCELLED) or cancels(if_failed, its):

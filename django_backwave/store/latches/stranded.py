@@ -18,11 +18,11 @@ from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import require
+from django_backwave.store.common.pending_jobs import waiting_jobs
+from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import by_index, writing
-from django_backwave.store.latches import rows, unblock
-from django_backwave.store.pending import waiting_jobs
-from django_backwave.store.unreadable import quarantining_unreadable
+from django_backwave.store.latches import queries, unblock
 
 #: The waiting jobs that one statement looks at.
 SLICE = 5000
@@ -119,9 +119,9 @@ def _end_of_slice(jobs: QuerySet[Job], using: str) -> Place | None:
 def _release(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
     """Do what the end of their last parent should have done. Locked children wait for the next walk."""
     with writing(using):
-        mine = rows.jobs(list(rows.lock_free(child_ids, using)), using).filter(rows.AFTER_OTHERS)
+        mine = queries.jobs(list(queries.lock_free(child_ids, using)), using).filter(queries.AFTER_OTHERS)
         # Look again under the lock: a requeue may have shut a latch since.
-        shut = rows.any_of(rows.shut(using), "child_id")
+        shut = queries.any_of(queries.shut(using), "child_id")
         ids = [pk for pk, latch in mine.values_list("pk", shut) if latch is None]
         failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
         doomed = {

@@ -15,10 +15,10 @@ from django_backwave.core.latches import BLOCKING, HOLD, MUST_UNBLOCK, IfFailed
 from django_backwave.core.states import CANCELLED, PENDING, TERMINAL
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
+from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.latches import order, rows, unblock
-from django_backwave.store.unreadable import quarantining_unreadable
+from django_backwave.store.latches import generation_order, queries, unblock
 
 
 class Swept(NamedTuple):
@@ -59,8 +59,8 @@ class Sweeper:
 
     def __init__(self) -> None:
         self._fresh, self._blocking, self._to_unblock = (
-            Pager(rows.BATCH),
-            Pager(rows.BATCH),
+            Pager(queries.BATCH),
+            Pager(queries.BATCH),
             Pager(unblock.SLICE),
         )
         # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
@@ -81,7 +81,7 @@ class Sweeper:
         if not self._in_a_hurry:
             blocking = self._blocking.next(jobs.filter(latching=BLOCKING), "state")
             _find_unmarked(blocking, using)
-            made_way = order.make_way(
+            made_way = generation_order.make_way(
                 [pk for pk in blocking if blocking[pk] in PENDING], using=using, now=now
             )
         done = unblock_some(
@@ -99,7 +99,7 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         return unblock.Unblocked()
     latches, parents = Latch.objects.using(using), set(fresh.values())
     with writing(using):
-        mine = rows.lock_free(parents, using)
+        mine = queries.lock_free(parents, using)
         theirs = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in mine])
         latches.filter(pk__in=list(skip_locked(theirs, using=using).values_list("pk", flat=True))).update(
             fresh=None
@@ -107,7 +107,7 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         failpoint("announce: latches written")
         _flag(mine, using)
         others = parents - mine.keys()
-        gone = dict.fromkeys(others - rows.states(others, using).keys(), CANCELLED)
+        gone = dict.fromkeys(others - queries.states(others, using).keys(), CANCELLED)
         return unblock.open_latches(gone, gone=True, using=using, now=now)
 
 
@@ -116,7 +116,7 @@ def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None 
     if not job_ids:
         return unblock.Unblocked()
     with writing(using):
-        return unblock.unblock_children(rows.lock_free(job_ids, using), using=using, now=now)
+        return unblock.unblock_children(queries.lock_free(job_ids, using), using=using, now=now)
 
 
 def _find_unmarked(blocking: dict[UUID, int], using: str) -> None:
@@ -124,13 +124,13 @@ def _find_unmarked(blocking: dict[UUID, int], using: str) -> None:
     flags = unblock.flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
     if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
         with writing(using):
-            _flag(rows.lock_free(unmarked, using), using)
+            _flag(queries.lock_free(unmarked, using), using)
 
 
 def _flag(states: dict[UUID, int], using: str) -> None:
     for has_ended, ids in unblock.grouped((pk, state in TERMINAL) for pk, state in states.items()).items():
         flag = MUST_UNBLOCK if has_ended else BLOCKING
-        rows.jobs(ids, using).exclude(latching=flag).update(latching=flag)
+        queries.jobs(ids, using).exclude(latching=flag).update(latching=flag)
 
 
 def give_up(old: QuerySet[Job], *, using: str) -> None:
@@ -140,7 +140,7 @@ def give_up(old: QuerySet[Job], *, using: str) -> None:
         return
     with writing(using):
         mine = dict(skip_locked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
-        patient = rows.shut(using).filter(parent_id__in=mine, if_failed__in=(IfFailed.WAIT, HOLD))
-        pks = list(skip_locked(patient[: 10 * rows.BATCH], using=using).values_list("pk", flat=True))
+        patient = queries.shut(using).filter(parent_id__in=mine, if_failed__in=(IfFailed.WAIT, HOLD))
+        pks = list(skip_locked(patient[: 10 * queries.BATCH], using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
         _flag(mine, using)

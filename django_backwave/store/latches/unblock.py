@@ -17,11 +17,11 @@ from django.db.models.functions import Greatest
 from django_backwave.core.latches import AFTER_CAUSE, BLOCKING, MUST_UNBLOCK, concerned, opens
 from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
-from django_backwave.store import ends
+from django_backwave.store.common import end_columns
 from django_backwave.store.database import clock, compiled, notify
 from django_backwave.store.database.compiled import Statement, selecting, updating
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 
 #: About this many latches are opened in one transaction.
 SLICE = 250
@@ -59,8 +59,8 @@ def unblock_children(
 
 @compiled.once
 def _to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
-    ended = rows.jobs(ids, using).filter(latching=MUST_UNBLOCK)
-    return selecting(ended.values_list("pk", rows.state_for_children()))
+    ended = queries.jobs(ids, using).filter(latching=MUST_UNBLOCK)
+    return selecting(ended.values_list("pk", queries.state_for_children()))
 
 
 @compiled.once
@@ -69,7 +69,7 @@ def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Stat
 
 
 def _lowering(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
-    return updating(rows.jobs(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
+    return updating(queries.jobs(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
 
 
 def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
@@ -86,9 +86,9 @@ def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
 
 @compiled.once
 def _shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
-    shut = rows.shut(using)
-    due = rows.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
-    return selecting(rows.jobs(ids, using).values_list("pk", due, rows.any_of(shut, "parent_id")))
+    shut = queries.shut(using)
+    due = queries.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
+    return selecting(queries.jobs(ids, using).values_list("pk", due, queries.any_of(shut, "parent_id")))
 
 
 def open_latches(
@@ -142,7 +142,7 @@ def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_D
         page = list(map(_Due._make, _page(due, start=start, size=SLICE, using=using)))
         children = {each.child_id for each in page}
         # A child that we could not lock is held by somebody else, or was pruned by a release without latches.
-        held = rows.states(children - rows.lock_free(children, using).keys(), using)
+        held = queries.states(children - queries.lock_free(children, using).keys(), using)
         mine |= {each for each in page if each.child_id not in held}
         if len(page) < SLICE or len(mine) >= SLICE:
             break
@@ -161,12 +161,12 @@ def _page(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> St
 
 @compiled.once
 def _still_shut(pks: Collection[int], *, using: str) -> Statement:
-    return selecting(rows.shut(using).filter(pk__in=pks).values_list(*_Due._fields))
+    return selecting(queries.shut(using).filter(pk__in=pks).values_list(*_Due._fields))
 
 
 @compiled.once
 def _open(pks: Collection[int], state: int, finished: Collection[UUID], *, using: str) -> Statement:
-    opening = updating(rows.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
+    opening = updating(queries.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
     return opening.along_with(_lowering(finished, None, using), using=using)
 
 
@@ -175,8 +175,8 @@ def cancel(
 ) -> int:
     """Cancel locked children for a parent's ``end``, which is None if it is gone. Return how many."""
     cause = f"{AFTER_CAUSE}{parent}, which " + ("is gone" if end is None else f"was {end.label}")
-    waiting = rows.jobs(child_ids, using).filter(rows.AFTER_OTHERS)
-    return waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
+    waiting = queries.jobs(child_ids, using).filter(queries.AFTER_OTHERS)
+    return waiting.update(**end_columns.ended(JobState.CANCELLED, cause, at, using))
 
 
 def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
@@ -194,8 +194,8 @@ def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
 @compiled.once
 def _children(ids: Collection[UUID], *, using: str) -> Statement:
     # No condition on the state: by old statistics PostgreSQL would walk the index of all waiting jobs.
-    has_shut = rows.any_of(rows.shut(using), "child_id")
-    return selecting(rows.jobs(ids, using).values_list("pk", "queue", "state", "lane", has_shut))
+    has_shut = queries.any_of(queries.shut(using), "child_id")
+    return selecting(queries.jobs(ids, using).values_list("pk", "queue", "state", "lane", has_shut))
 
 
 @compiled.once
@@ -204,7 +204,7 @@ def _make_ready(
 ) -> Statement:
     """Make locked jobs ready, due from now on at the earliest. With payloads it wakes workers."""
     due_at = Greatest("due_at", at if queue is None else notify.NotifyingInstant(queue, details, at))
-    return updating(rows.jobs(ids, using), state=READY, due_at=due_at)
+    return updating(queries.jobs(ids, using), state=READY, due_at=due_at)
 
 
 def grouped[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:

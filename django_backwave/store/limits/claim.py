@@ -14,16 +14,16 @@ from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
 
+from django_backwave.core.gate_rotation import Turns
 from django_backwave.core.lane_rotation import Hints, LaneRotation
+from django_backwave.core.limit_routes import Route, Routes
 from django_backwave.core.limits import Gate, Grant, PlaceRow, allot, limit_of, tenant_of
-from django_backwave.core.routes import Route, Routes
-from django_backwave.core.turns import Turns
 from django_backwave.core.work import Claimed
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult, Started
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, Started
+from django_backwave.store.common.pending_jobs import in_lane
+from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.engines import engine
 from django_backwave.store.limits import gates, lanes
-from django_backwave.store.pending import in_lane
-from django_backwave.store.unreadable import quarantining_unreadable
 
 #: After so many claims in a row that lost a place to another worker, the next waits this many seconds.
 RACES, AFTER_RACES = 3, 0.025

@@ -10,9 +10,9 @@ from django.db import OperationalError
 from django.db.models import Case, F, Q, QuerySet, When
 
 from django_backwave.core.bounds import LAST_COUNT, LONGEST_PERIOD, STEP_BACK
+from django_backwave.core.gate_rotation import Turn
 from django_backwave.core.limits import LimitRow, PlaceRow, fence_at, lane_of
 from django_backwave.core.states import RUNNING
-from django_backwave.core.turns import Turn
 from django_backwave.core.work import Claimed
 from django_backwave.models import Limit, Place
 from django_backwave.store.database import clock
@@ -65,7 +65,7 @@ def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | Non
             add([LimitRow(key, at)], [], using=using)
         with unless_locked(using):
             until = clock.after(at, seconds)
-            # ``store/rewind.py`` tells by ``spent_at`` whether the clock was ahead at this closing. So write
+            # ``store/maintenance/clock_rewind.py`` tells by ``spent_at`` whether the clock was ahead at this closing. So write
             # it where no pace needs it, and where it lies in the future.
             is_free = Q(spent=0) | Q(spent_at__gt=clock.after(at, STEP_BACK))
             spent_at = Case(When(is_free, then=clock.instant(using, now)), default=F("spent_at"))

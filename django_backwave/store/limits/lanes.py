@@ -8,18 +8,18 @@ from uuid import UUID
 
 from django.db.models import Case, QuerySet, Value, When
 
-from django_backwave.core.routes import Routes
+from django_backwave.core.limit_routes import Routes
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.models.readable import require
 from django_backwave.store import fence
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.common.pending_jobs import in_lane, priorities, ready_jobs, waiting_jobs
+from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.pending import in_lane, priorities, ready_jobs, waiting_jobs
-from django_backwave.store.unreadable import quarantining_unreadable
 
 #: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
 HEAD = 500

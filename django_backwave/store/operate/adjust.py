@@ -7,14 +7,14 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave import add_ons
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.models import Job
 from django_backwave.store import sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.latches import rows, shut
+from django_backwave.store.latches import add, queries
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import locked_states, locked_states_and_sequences, record
 
@@ -47,7 +47,7 @@ def run_now(
         ids = [job_id for job_id in ids if job_id not in behind]
         values = {"due_at": clock.instant(using, now), "first_due_at": None}
         states = _adjust("run_now", ids, values, "due now", actor=actor, using=using, now=now)
-        shut.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
+        add.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
     results = {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
     return results | dict.fromkeys(behind, RescheduleResult.IN_SEQUENCE)
 
@@ -56,7 +56,7 @@ def _behind_in_sequence(job_ids: list[UUID], using: str, now: datetime | None) -
     """Lock jobs, and return those that wait for an earlier job of their sequence."""
     _, names = locked_states_and_sequences(job_ids, using)
     sequences.advance_for_caller(names.values(), using=using, now=now)
-    return set(rows.jobs(list(names), using).filter(rows.AFTER_OTHERS).values_list("pk", flat=True))
+    return set(queries.jobs(list(names), using).filter(queries.AFTER_OTHERS).values_list("pk", flat=True))
 
 
 def change(

@@ -16,10 +16,10 @@ from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.models import Action, Job
 from django_backwave.store import sequences
+from django_backwave.store.common.end_columns import discarding
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.ends import discarding
-from django_backwave.store.latches import rows, shut
+from django_backwave.store.latches import add, queries
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import (
     bring_back,
@@ -58,7 +58,7 @@ def discard(
         if done:
             bring_back(going, actor=actor, using=using, now=now)
         else:
-            shut.end_holds(going, using=using)
+            add.end_holds(going, using=using)
         sequences.advance_for_caller(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value
@@ -70,8 +70,8 @@ def discard(
 
 
 def _warn_of_children(job_ids: list[UUID], using: str) -> None:
-    dead = rows.jobs(job_ids, using).filter(state__in=GIVEN_UP)
-    for pk, name in rows.with_patient_children(dead).values_list("pk", "name")[:1]:
+    dead = queries.jobs(job_ids, using).filter(state__in=GIVEN_UP)
+    for pk, name in queries.with_patient_children(dead).values_list("pk", "name")[:1]:
         text = (
             f"The discard of the job {pk} of {name} cancels the jobs that wait for it. If its work was done "
             "by hand, requeue them and use Run now. Next time give done=True, so that they run, or else "

@@ -15,9 +15,10 @@ from django.db.models import QuerySet
 
 from django_backwave.core.states import PENDING
 from django_backwave.models import Job, JobSequence, Key
-from django_backwave.store import keys, sequences
+from django_backwave.store import sequences
 from django_backwave.store.database.locking import is_postgres, skip_locked, waiting, writing
 from django_backwave.store.database.open_transactions import needs_commit
+from django_backwave.store.enqueue.unique import keys
 
 #: After this many tries an operation takes its locks one by one, so that busy rows can't starve it.
 TRIES = 20

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import CLAIMED, Claimed
@@ -17,14 +17,14 @@ from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.models.readable import require, stored_type
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.common.end_columns import cancel_expired
+from django_backwave.store.common.paused_names import IndexRange
+from django_backwave.store.common.pending_jobs import priorities, ready_jobs
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.ends import cancel_expired
-from django_backwave.store.paused_names import IndexRange
-from django_backwave.store.pending import priorities, ready_jobs
 
 
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:

@@ -7,10 +7,10 @@ from django.db import connections
 from django_backwave.models import Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
+from django_backwave.store.common.settlements import CompletionResult, Settlement, row_values, write_history
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import by_primary_key, waiting
-from django_backwave.store.settlements import CompletionResult, Settlement, row_values, write_history
 
 
 def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:

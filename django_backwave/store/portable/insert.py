@@ -8,7 +8,7 @@ from django_backwave.core import work
 from django_backwave.core.latches import NewLatch
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Latch
-from django_backwave.store.database.columns import insert_columns
+from django_backwave.store.database.bulk_insert import insert_columns
 
 
 def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:

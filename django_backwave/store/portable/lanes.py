@@ -10,7 +10,7 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Q
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
@@ -19,13 +19,13 @@ from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import require
-from django_backwave.store.claim_types import ClaimRequest, Started
+from django_backwave.store.common.claim_types import ClaimRequest, Started
+from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
 
 #: How many lanes' first jobs one statement reads, and how many locked jobs of a lane a start may skip.

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from datetime import datetime
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import require
-from django_backwave.store.claim_types import ScanResult
+from django_backwave.store.common.claim_types import ScanResult
+from django_backwave.store.common.pending_jobs import priorities, ready_jobs, ready_queues
 from django_backwave.store.database import clock
-from django_backwave.store.pending import priorities, ready_jobs, ready_queues
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:

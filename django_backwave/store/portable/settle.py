@@ -11,10 +11,10 @@ from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store import fence
+from django_backwave.store.common.settlements import Settlement, row_values, write_history
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.settlements import Settlement, row_values, write_history
 
 #: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
 SHORT_OUTPUT = 4000

@@ -11,13 +11,13 @@ from typing import Any
 
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.store.claim_types import ClaimRequest, ClaimResult
-from django_backwave.store.ends import ExpiredJob
-from django_backwave.store.postgres import plans
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.common.end_columns import ExpiredJob
+from django_backwave.store.common.settlements import Settlement, trim
+from django_backwave.store.postgres import plan_cache
 from django_backwave.store.postgres.claim import Aware, claim_part, claimed_of
-from django_backwave.store.postgres.parts import NUMBER, TEXT
 from django_backwave.store.postgres.settle import settle_part
-from django_backwave.store.settlements import Settlement, trim
+from django_backwave.store.postgres.statement_parts import NUMBER, TEXT
 
 
 def settle_and_claim(
@@ -38,7 +38,7 @@ def settle_and_claim(
     for part in parts:
         values |= part.values
     what = "_and_".join(part.what for part in parts)
-    verdicts, result = _read_rows(plans.fetch(what, sql, values, using=using), settlements)
+    verdicts, result = _read_rows(plan_cache.fetch(what, sql, values, using=using), settlements)
     trim(settlements, verdicts, using=using)
     return verdicts, result
 

@@ -11,12 +11,12 @@ from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.states import CANCELLED, READY, RUNNING, WAITING
 from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.models import Job, fields
-from django_backwave.store import ends
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.common.paused_names import Windows
 from django_backwave.store.database import clock, notify
-from django_backwave.store.paused_names import Windows
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.parts import Part, summary
+from django_backwave.store.postgres.statement_parts import Part, summary
 
 
 def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
@@ -28,7 +28,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
         "lease": request.lease,
         "slots": request.slots,
         "expired": EXPIRED_CAUSE,
-        **ends.PARAMETERS,
+        **end_columns.PARAMETERS,
     }
     if request.windows is not None:
         values |= _window_values(request.windows)
@@ -152,7 +152,7 @@ def _claim_sql(
                    {moment} + make_interval(secs => {clock.LEASE}) END,
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
-               {ends.following_sql("pick.late", notifies=notifies)}
+               {end_columns.following_sql("pick.late", notifies=notifies)}
           FROM {"chosen" if prefetches else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
         RETURNING pick.late, {returned(moment)})"""

@@ -7,12 +7,13 @@ from django.db import connections
 
 from django_backwave.core.states import SUCCEEDED
 from django_backwave.models import Attempt, Job
-from django_backwave.store import ends, fence
+from django_backwave.store import fence
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.settlements import CompletionResult, Settlement, trim
+from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.postgres import plans
-from django_backwave.store.settlements import CompletionResult, Settlement, trim
-from django_backwave.store.tags import insert_tags
+from django_backwave.store.postgres import plan_cache
 
 #: Milliseconds that the fenced UPDATE waits for somebody else's lock on the job's row.
 LOCK_WAIT = 10_000
@@ -38,9 +39,9 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
         "outcome": settlement.decision.outcome.value,
         "progress": settlement.progress,
         "started_at": settlement.started_at,
-        **ends.PARAMETERS,
+        **end_columns.PARAMETERS,
     }
-    row = plans.last_row("complete", checks, sql, values, using=using)
+    row = plan_cache.last_row("complete", checks, sql, values, using=using)
     if row is None:
         return CompletionResult.STALE
     failpoint("complete: row written")
@@ -60,7 +61,7 @@ def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> 
                    worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
                    started_at = COALESCE(%(started_at)s, j.started_at),
                    progress = COALESCE(%(progress)s, j.progress),
-                   {ends.following_sql("true", notifies=notifies)}
+                   {end_columns.following_sql("true", notifies=notifies)}
               FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
              WHERE {fence.GUARD.format(instant=instant)}
             RETURNING j.id, j.attempt, j.unstarted, j.finished_at, j.latching

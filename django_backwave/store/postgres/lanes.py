@@ -10,9 +10,9 @@ from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import readable
-from django_backwave.store.claim_types import ClaimRequest, Started
+from django_backwave.store.common.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock
-from django_backwave.store.postgres import arrays, plans
+from django_backwave.store.postgres import arrays, plan_cache
 from django_backwave.store.postgres.claim import Aware, claimed_of, returned
 
 _JOBS, _LIMITS, _PLACES = (f'"{model._meta.db_table}"' for model in (Job, Limit, Place))
@@ -32,7 +32,9 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
             UNION ALL
             SELECT next.lane FROM found CROSS JOIN LATERAL ({step.format("< found.lane")}) next
         ) SELECT lane FROM found LIMIT {size:d}"""
-    lanes = [lane for (lane,) in plans.fetch("lanes", sql, {"queue": queue, "below": below}, using=using)]
+    lanes = [
+        lane for (lane,) in plan_cache.fetch("lanes", sql, {"queue": queue, "below": below}, using=using)
+    ]
     return lanes, len(lanes) == size
 
 
@@ -51,7 +53,7 @@ def read_heads(
     sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {hints}
                CROSS JOIN LATERAL ({first}) head"""
     values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_hint_values(start_after)}
-    rows = plans.fetch("heads", sql, values, using=using)
+    rows = plan_cache.fetch("heads", sql, values, using=using)
     return [Head(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
@@ -76,7 +78,7 @@ def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
     """Read these rows of limits and lanes, with their places. There must be at least one key."""
-    found = plans.fetch(
+    found = plan_cache.fetch(
         "gates", _gates_sql(clock.moment_sql(now)), {"keys": arrays.texts(keys), "now": now}, using=using
     )
     rows, places = {}, list[PlaceRow]()
@@ -140,7 +142,7 @@ def start(
     sql = _start_sql(
         clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), hinted=bool(start_after)
     )
-    rows, aware = sorted(plans.fetch("start", sql, values, using=using)), Aware()
+    rows, aware = sorted(plan_cache.fetch("start", sql, values, using=using)), Aware()
     return [(grants[row[0] - 1], row[2] and claimed_of(row[1:], aware)) for row in rows]
 
 

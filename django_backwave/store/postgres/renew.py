@@ -9,7 +9,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.postgres import arrays, plans
+from django_backwave.store.postgres import arrays, plan_cache
 
 
 def renew(
@@ -37,7 +37,7 @@ def renew(
     }
     return {
         AttemptKey(job_id, attempt): cancel
-        for job_id, attempt, cancel in plans.fetch("renew", sql, values, using=using)
+        for job_id, attempt, cancel in plan_cache.fetch("renew", sql, values, using=using)
     }
 
 

@@ -7,15 +7,15 @@ from functools import cache
 from django_backwave.core.states import READY, WAITING
 from django_backwave.models import Job
 from django_backwave.models.fields import readable
-from django_backwave.store.claim_types import ScanResult
+from django_backwave.store.common.claim_types import ScanResult
 from django_backwave.store.database import clock
-from django_backwave.store.postgres import arrays, plans
+from django_backwave.store.postgres import arrays, plan_cache
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
     """Return the seconds until the earliest job of each queue is due, and whether any job waits."""
     sql = _scan_sql(f'"{Job._meta.db_table}"', clock.instant_sql(now), every=queues is None)
-    due = dict(plans.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
+    due = dict(plan_cache.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
     any_waits = due.pop(None, None) is not None
     return ScanResult(due, may_have_lanes=any_waits)
 

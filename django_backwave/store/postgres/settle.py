@@ -10,11 +10,12 @@ from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
 from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
-from django_backwave.store import ends, fence
+from django_backwave.store import fence
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.settlements import Settlement
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.parts import Part, summary
-from django_backwave.store.settlements import Settlement
+from django_backwave.store.postgres.statement_parts import Part, summary
 
 
 def settle_part(
@@ -37,7 +38,7 @@ def settle_part(
         **_tag_arrays(tagged),
         "cancel_cause": CANCEL_CAUSE,
         "cancelled": AttemptOutcome.CANCELLED.value,
-        **ends.PARAMETERS,
+        **end_columns.PARAMETERS,
     }
     position = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
     positions = f"string_agg(CAST({position} AS text), ' ')"
@@ -113,7 +114,7 @@ def _settle_sql(
                                                 {moment}) END,
                    unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
-                   {ends.following_sql(_HAS_ENDED, notifies=notifies)}
+                   {end_columns.following_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, start_number, worker, started_at, finished_at, outcome,

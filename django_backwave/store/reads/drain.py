@@ -8,11 +8,11 @@ from django.db.models import Q, QuerySet
 from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, NO_RUNNER_CAUSE, NOT_BEGUN_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.models import Job
+from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import pauses
-from django_backwave.store.pending import ready_jobs, waiting_jobs
-from django_backwave.store.reads.monitor import ready_tracks
+from django_backwave.store.reads.lookups import ready_tracks
 
 #: The most pairs of queue and priority that are searched.
 MOST_TRACKS = 10_000

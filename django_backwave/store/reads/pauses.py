@@ -3,7 +3,7 @@
 from datetime import datetime
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.wordings import reason
+from django_backwave.base.why_messages import reason
 from django_backwave.models import Pause
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock

@@ -14,7 +14,7 @@ from django.db.models import QuerySet
 from django_backwave.core.states import READY
 from django_backwave.models import Job, Pause
 from django_backwave.models.fields import InstantField
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import lookups
 
 #: Counts end here; so do the lists of a queue's priorities, and of pauses.
 MOST, MOST_TRACKS, MOST_PAUSES = 100_000, 300, 500
@@ -55,7 +55,7 @@ def ahead_of(job: Job, paused_names: Collection[str], *, most: int, at: datetime
     names = {
         f"name{number}": name for number, name in enumerate(["", *paused_names])
     }  # IN takes no empty list
-    tracks = monitor.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
+    tracks = lookups.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
 
     def head(priority: int, due_by: str) -> str:
         return f"""SELECT * FROM (

@@ -13,7 +13,7 @@ from django_backwave.core.states import (
     JobState,
 )
 from django_backwave.models import Latch
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 
 
 def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
@@ -21,8 +21,8 @@ def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> Que
 
     A pruned parent has the state None. ``with_order``: also those to other generations of the job's key.
     """
-    latches = Latch.objects.using(using).readable().annotate(state=rows.column_of(side.value))
-    latches = latches if with_order else latches.exclude(rows.only_orders())
+    latches = Latch.objects.using(using).readable().annotate(state=queries.column_of(side.value))
+    latches = latches if with_order else latches.exclude(queries.only_orders())
     if side is Side.PARENTS:
         return latches.filter(child_id=job_id)
     return latches.filter(parent_id=job_id, state__isnull=False)

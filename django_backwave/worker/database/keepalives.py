@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from django_backwave import system
-from django_backwave.store.database.silence import socket_of
 from django_backwave.store.database.timeouts import probe_client
+from django_backwave.store.database.unresponsive import socket_of
 from django_backwave.worker import clock
 from django_backwave.worker.database.sessions import KEEPALIVE
 

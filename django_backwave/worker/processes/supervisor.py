@@ -28,7 +28,7 @@ from django_backwave.worker.processes.child import Child, End, how_ended
 from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.dead_workers_thread import Apart
-from django_backwave.worker.processes.probe import HeartbeatFile
+from django_backwave.worker.processes.liveness_probe import HeartbeatFile
 
 logger = get_logger("worker")
 

@@ -6,12 +6,12 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_backwave.client import registry
-from django_backwave.client.arguments.annotated import as_annotated, renamed
-from django_backwave.client.arguments.reading import Arguments
-from django_backwave.client.arguments.tags import Call, call_in
+from django_backwave.client.arguments.coercion import as_annotated, renamed
+from django_backwave.client.arguments.decode import Arguments
+from django_backwave.client.arguments.type_tags import Call, call_in
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import InvalidArguments
-from django_backwave.worker.running.frames import Bound
+from django_backwave.worker.running.frame_locals import Bound
 
 
 def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:

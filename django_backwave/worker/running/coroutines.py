@@ -22,10 +22,10 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock, startup_context
-from django_backwave.worker.database import patience
-from django_backwave.worker.database.hygiene import close_all
+from django_backwave.worker.database import connect_timeout
+from django_backwave.worker.database.reset import close_all
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.clean_up import CleanUp
+from django_backwave.worker.running.cleanup import CleanUp
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import touch_shared
 
@@ -180,7 +180,7 @@ class Coroutines:
         self._loop.stop()
 
     async def _serve(self, inbox: asyncio.Queue[Execution | None]) -> None:
-        patience.slot.set(patience.Slot())
+        connect_timeout.slot.set(connect_timeout.Slot())
         touch_shared()
         following: Execution | None = None
         while not self._stopping:

@@ -1,6 +1,6 @@
 """The payload of a call, for tests that need no registered job."""
 
-from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.arguments.encode import encode_call
 from django_backwave.client.jobs import BackWaveTask
 
 

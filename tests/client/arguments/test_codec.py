@@ -20,9 +20,9 @@ from django.utils.translation import gettext_lazy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.client.arguments.reading import rebuilt
-from django_backwave.client.arguments.tags import call_in
-from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.arguments.decode import rebuilt
+from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.type_tags import call_in
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import plain_json
 from django_backwave.core.jsontext import encode_json

@@ -12,8 +12,8 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.client.arguments.declared import classes_named, declared_by
-from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.arguments.declared_classes import classes_named, declared_by
+from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Address, Colour, Settings

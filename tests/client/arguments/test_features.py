@@ -21,12 +21,12 @@ from django.utils.html import escape
 
 from django_backwave import PreparedEnqueue, enqueue_many, schedules
 from django_backwave.client import lanes
-from django_backwave.client.arguments.rows import Reference
-from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.model_references import Reference
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job, Schedule
-from django_backwave.store.operate.again import run_again
+from django_backwave.store.operate.run_again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
 from django_backwave.worker.running.binding import arguments_of
 from tests.admin.conftest import staff

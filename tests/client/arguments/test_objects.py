@@ -10,8 +10,8 @@ import pytest
 from django.utils.functional import cached_property
 from pydantic import Field, create_model
 
-from django_backwave.client.arguments.showing import value_text
-from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.arguments.display import value_text
+from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Access, Customer, Status

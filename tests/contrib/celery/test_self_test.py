@@ -13,7 +13,7 @@ from celery.utils.dispatch import Signal
 from celery.worker.request import Request
 from django.core.management import CommandError, call_command
 
-from django_backwave.contrib.celery import private, project, self_test
+from django_backwave.contrib.celery import private_api, project, self_test
 from tests.databases import child_environment
 
 pytestmark = pytest.mark.rest  # without a database, so that any query fails
@@ -79,7 +79,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     for name in ("RESULT_BACKEND", "BROKER_URL", "CONFIG_MODULE", "LOADER"):
         monkeypatch.setenv(f"CELERY_{name}", "fails_if_used")
     monkeypatch.setattr(project, "app", None)
-    heard, apps = [], set(private.apps_that_may_be_current())
+    heard, apps = [], set(private_api.apps_that_may_be_current())
     watched = [each for each in vars(signals).values() if isinstance(each, Signal)]
 
     def hear(signal, **_):
@@ -90,7 +90,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     try:
         self_test.run()
         assert (heard, caplog.messages) == ([], [])
-        assert (_state.get_current_app(), set(private.apps_that_may_be_current())) == (tasks.app, apps)
+        assert (_state.get_current_app(), set(private_api.apps_that_may_be_current())) == (tasks.app, apps)
 
         signals.task_prerun.send(None)
         assert heard == ["task_prerun"]

@@ -22,9 +22,11 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.monitoring.why import celery_jobs
-from django_backwave.store import celery, enqueue, keep
-from django_backwave.store.claim import claim
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.claim.claim import claim
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.enqueue import enqueue
+from django_backwave.store.maintenance import keep_option
+from django_backwave.store.running import celery_marks
 from django_backwave.testing import run_jobs
 from tests.store.cursors import execute, traced
 
@@ -376,7 +378,7 @@ def test_inspect_answers_with_celery_s_fields(tasks):
     tasks.add.delay(1, 2)
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     before = datetime.now(UTC)
-    celery.start(job.key, worker="w", using="default")
+    celery_marks.start(job.key, worker="w", using="default")
     worker = Worker(name="w", pid=7, names=["limited", "add"], queues=["news", "other"])
     worker.seen_at = worker.started_at = before
     inspect = tasks.app.control.inspect(limit=1)
@@ -448,7 +450,7 @@ def test_a_task_says_how_long_it_is_kept(tasks):
         discovery.discover()
     Job.objects.update(state=JobState.SUCCEEDED, finished_at=datetime.now(UTC) - timedelta(minutes=2))
 
-    assert keep.prune(registry.keeps(), keep_done=None, using="default") == 1
+    assert keep_option.prune(registry.keeps(), keep_done=None, using="default") == 1
     assert Job.objects.get().name == tasks.add.name
 
 

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
-from django_backwave.worker.database import use
+from django_backwave.worker.database import session_changes
 from tests.contrib.celery.test_workers import result, worker
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
@@ -41,7 +41,7 @@ def test_a_first_query_may_come_after_the_server_has_closed_the_connection(tasks
     sent = tasks.lingers.delay(sends=True, then="SELECT 7")
 
     with worker("-c", "1"):
-        has_lingered(tasks, sent, seconds=use.LATE)
+        has_lingered(tasks, sent, seconds=session_changes.LATE)
         ask(
             "default",
             "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE state = 'idle' "

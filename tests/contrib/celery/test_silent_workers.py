@@ -11,10 +11,10 @@ from django_backwave import JobState, why
 from django_backwave.core.outcome import NOTHING
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.models import Job, Worker
-from django_backwave.store import celery as store
-from django_backwave.store.claim import claim
-from django_backwave.store.claim_types import ClaimRequest
-from django_backwave.store.settle import settle
+from django_backwave.store.claim.claim import claim
+from django_backwave.store.common.claim_types import ClaimRequest
+from django_backwave.store.running import celery_marks as store
+from django_backwave.store.settle.settle import settle
 from tests.contrib.celery.test_ends import counted  # noqa: F401
 from tests.contrib.celery.test_workers import result, worker
 from tests.monitoring.why.support import serve

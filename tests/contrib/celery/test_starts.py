@@ -6,17 +6,17 @@ import pytest
 from django.db import connection, connections
 
 from django_backwave.core.work import AttemptKey
-from django_backwave.store import celery, marks
 from django_backwave.store.operate import actions
+from django_backwave.store.running import celery_marks, marks
 from tests.factories import WORKER, claimed, lapsed, second_connection
+from tests.store.postgres.test_plan_cache import CROWD, kept
 from tests.store.races import behind, needs_row_locks
-from tests.store.test_plans_kept import CROWD, kept
 
 committing = pytest.mark.django_db(transaction=True)
 
 
 def start(job, using="default"):
-    return celery.start(job.key, worker=WORKER, using=using)
+    return celery_marks.start(job.key, worker=WORKER, using=using)
 
 
 @pytest.mark.django_db
@@ -24,10 +24,12 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
     job, late, cancelled = claimed(now=None), lapsed(), claimed(now=None)
     actions.cancel([cancelled.job_id], using="default")
 
-    assert not celery.start(job.key, worker="another", using="default")
-    assert not celery.start(AttemptKey(job.job_id, 2), worker=WORKER, using="default")
+    assert not celery_marks.start(job.key, worker="another", using="default")
+    assert not celery_marks.start(AttemptKey(job.job_id, 2), worker=WORKER, using="default")
     assert [start(each) for each in (late, cancelled, job)] == [False, False, True]
-    assert celery.started([job.job_id, late.job_id, cancelled.job_id], using="default") == {job.job_id: 1}
+    assert celery_marks.started([job.job_id, late.job_id, cancelled.job_id], using="default") == {
+        job.job_id: 1
+    }
 
 
 @pytest.mark.django_db
@@ -35,9 +37,9 @@ def test_a_start_that_0_3_wrote_tells_of_two_successes():
     *earlier, last = (claimed(now=None) for _ in range(4))
     assert all(map(start, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])
-    assert marks.put(last.key, celery.STARTED, result=names, worker=WORKER, using="default")
+    assert marks.put(last.key, celery_marks.STARTED, result=names, worker=WORKER, using="default")
 
-    assert [celery.has_succeeded(each.key, using="default") for each in earlier] == [True, True, False]
+    assert [celery_marks.has_succeeded(each.key, using="default") for each in earlier] == [True, True, False]
 
 
 @committing

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 from django_backwave import Snooze, job
 from django_backwave.core.driver import driver, prefetch
-from django_backwave.features.runners import batches, permits
-from django_backwave.features.runners.watching import WatchingExecution
+from django_backwave.features.runners import batch_permits, batches
+from django_backwave.features.runners.parent_execution import WatchingExecution
 from django_backwave.worker.running import slots
 from tests.app.models import Entry
 from tests.processes import append, wait_until
@@ -24,7 +24,7 @@ prefetch.WITHIN = driver.HAND_BACK_AFTER = 10_000.0
 slots.RESERVE_ONE_IN = 1
 batches.WITHIN = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 
-_send, _take, _submit = WatchingExecution.send, permits.take, slots.Slots.submit
+_send, _take, _submit = WatchingExecution.send, batch_permits.take, slots.Slots.submit
 _may_follow = batches._may_follow
 
 
@@ -76,7 +76,7 @@ def does(context, name, what=""):  # noqa: C901 - a flat table
         case "die":
             os._exit(3)
         case "die with the next permit":
-            permits.take = _take_and_die
+            batch_permits.take = _take_and_die
         case "nothing":
             return None
     return name

@@ -27,8 +27,8 @@ from django.dispatch import receiver
 
 from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
 from django_backwave.compat import task_finished
-from django_backwave.core.driver import holding
-from django_backwave.features.runners import guard, pool, runner, template, watching
+from django_backwave.core.driver import held_attempts
+from django_backwave.features.runners import fork_server, parent_execution, parent_watchdog, pool, runner
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
 from django_backwave.worker import heartbeat
 from tests.app.models import Entry
@@ -37,12 +37,12 @@ from tests.processes import append, wait_until
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
 settings.BACKWAVE |= {"MAX_OUTPUT": 2**21, "MAX_PAYLOAD": 2**21}
-holding.TIMEOUT_GRACE = 60.0  # a slow machine must not give a handler up before its kill
-watching.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
-guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
+held_attempts.TIMEOUT_GRACE = 60.0  # a slow machine must not give a handler up before its kill
+parent_execution.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
+parent_watchdog.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
 pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
-template.FORK_WITHIN = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
+fork_server.FORK_WITHIN = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
 runner.UNWIND_WITHIN = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
 heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
 heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))

@@ -14,7 +14,7 @@ from django.db import transaction
 
 from django_backwave import operations
 from django_backwave.core.states import JobState
-from django_backwave.features.runners import permits
+from django_backwave.features.runners import batch_permits
 from django_backwave.models import Tag
 from tests.app.models import Entry
 from tests.factories import ready
@@ -197,12 +197,12 @@ def test_followers_are_handed_back(tmp_path, why):
 
 @once
 def test_each_permit_is_either_taken_or_taken_back():
-    with socket.socket() as channel, closing(permits.Permits(channel)) as given:
+    with socket.socket() as channel, closing(batch_permits.Permits(channel)) as given:
         for _ in range(200):
             taken = []
             given.give(50)
             runner = threading.Thread(
-                target=taken.extend, args=[iter(lambda: permits.take(given.descriptor), False)]
+                target=taken.extend, args=[iter(lambda: batch_permits.take(given.descriptor), False)]
             )
             runner.start()
             back = given.take_back()

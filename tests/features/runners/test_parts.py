@@ -16,8 +16,8 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import StopReason
-from django_backwave.features.runners import batches, messages, runner, shared
-from django_backwave.features.runners.watching import WatchingExecution
+from django_backwave.features.runners import batches, messages, runner, shared_memory
+from django_backwave.features.runners.parent_execution import WatchingExecution
 from django_backwave.testing import run_jobs
 from django_backwave.worker import clock
 from tests.factories import claimed
@@ -33,8 +33,8 @@ def own_pid():
 @pytest.fixture
 def page():
     with tempfile.TemporaryFile() as file:
-        file.truncate(shared.SIZE)
-        page = shared.SharedPage(file.fileno())
+        file.truncate(shared_memory.SIZE)
+        page = shared_memory.SharedPage(file.fileno())
     yield page
     page.close()
 
@@ -65,7 +65,7 @@ def test_a_progress_counts_only_for_its_attempt(page):
 
 
 def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
-    theirs, ours = StopSwitch(lease_ends=0.0, clock=clock.monotonic), shared.MirroredSwitch(page)
+    theirs, ours = StopSwitch(lease_ends=0.0, clock=clock.monotonic), shared_memory.MirroredSwitch(page)
     page.write_stop(theirs)
     assert ours.reason is StopReason.LEASE_LOST
 

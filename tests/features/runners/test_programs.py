@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from django_backwave.system import posix_programs as programs
+from django_backwave.system import posix_subprocesses as programs
 from django_backwave.worker import clock
 from tests.processes import wait_until
 

@@ -13,9 +13,9 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.features.runners import batches, messages, pool
+from django_backwave.features.runners.parent_execution import WatchingExecution
 from django_backwave.features.runners.pool import Lifetime, RunnerPool
 from django_backwave.features.runners.runner import Launch
-from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
 from django_backwave.worker.running.state import Handler, Host

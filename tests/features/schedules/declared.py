@@ -9,7 +9,7 @@ from django.dispatch import receiver
 
 from django_backwave import schedule
 from django_backwave.compat import task_enqueued
-from django_backwave.features.schedules import builds
+from django_backwave.features.schedules import builds_in_progress
 from tests.features.schedules.handlers import tick
 from tests.processes import wait_until
 
@@ -37,5 +37,5 @@ for number in range(6):
     schedule(task, SECOND, name=f"s{number}", kwargs={"who": number}, occurrence="at", overlap=True)
 
 if "BACKWAVE_TEST_HANG" in os.environ:
-    builds.HANGS_AFTER = 1.0
+    builds_in_progress.HANGS_AFTER = 1.0
     schedule(tick.using(key=hanging), SECOND, name="hanging")

@@ -5,7 +5,7 @@ from unittest import mock
 
 from django_backwave import schedule
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.features.schedules.timetable import Timetable
+from django_backwave.features.schedules.due_schedules import Timetable
 from django_backwave.models import Job
 from tests.features.schedules.handlers import tick
 

@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave import JobState, schedules
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.features.schedules.timetable import Timetable
+from django_backwave.features.schedules.due_schedules import Timetable
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.monitoring.doctor import examine
 from django_backwave.testing import run_jobs

@@ -10,8 +10,8 @@ import pytest
 
 from django_backwave import schedules
 from django_backwave.client import hooks
-from django_backwave.features.schedules import builds
-from django_backwave.features.schedules.builds import Builds, KeyOrHookHangs, StillBuilding
+from django_backwave.features.schedules import builds_in_progress
+from django_backwave.features.schedules.builds_in_progress import Builds, KeyOrHookHangs, StillBuilding
 from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
@@ -56,11 +56,11 @@ def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
     now = [0.0]
     under_way = Builds(lambda: now[0])
     with ExitStack() as stack:
-        for number in range(builds.MOST_OF_A_NAME):
+        for number in range(builds_in_progress.MOST_OF_A_NAME):
             stack.enter_context(under_way.of(f"s{number}", "digest"))
         with pytest.raises(StillBuilding):
             stack.enter_context(under_way.of("next", "digest"))
-        now[0] = builds.HANGS_AFTER
+        now[0] = builds_in_progress.HANGS_AFTER
         with pytest.raises(KeyOrHookHangs, match=r"(?s)digest has not returned for 30 s.*test_hanging\.py"):
             stack.enter_context(under_way.of("next", "digest"))
         with under_way.of("other", "report"):
@@ -75,7 +75,11 @@ def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
                 stack.enter_context(under_way.of(f"{name}:{number}", str(name)))
                 admitted[name] += 1
 
-    assert (admitted.total(), admitted[0], admitted[20]) == (builds.MOST, builds.MOST_OF_A_NAME, 1)
+    assert (admitted.total(), admitted[0], admitted[20]) == (
+        builds_in_progress.MOST,
+        builds_in_progress.MOST_OF_A_NAME,
+        1,
+    )
 
 
 def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatch):

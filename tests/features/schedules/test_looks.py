@@ -13,8 +13,9 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import Backoff, schedules
 from django_backwave.features.schedules.crontab import Cron
 from django_backwave.models import Job, Schedule
-from django_backwave.store import enqueue, keys
 from django_backwave.store.database import failpoint
+from django_backwave.store.enqueue import enqueue
+from django_backwave.store.enqueue.unique import keys
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.factories import NOW, second_connection
 from tests.features.schedules.handlers import daily, dozing, flaky, tick, unkeyable

@@ -12,7 +12,7 @@ from django_backwave import StepTimeout, asend_event, job, send_event
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, LikelyMistake
 from django_backwave.features.steps.store import events
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store import retention
+from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.factories import ready
 from tests.features.steps.support import DAY, flow

@@ -16,7 +16,7 @@ from django_backwave import GiveUp, Retry, Snooze, StepFailed, StepTimeout, job,
 from django_backwave.core import steps as bounds
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.models import Attempt, Job
-from django_backwave.store import marks
+from django_backwave.store.running import marks
 from django_backwave.testing import run_jobs
 from tests.factories import NOW
 from tests.features.steps.support import DAY, book, booked, flow
@@ -601,7 +601,7 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
         raise error
 
     plain.deploy(max_attempts=1)
-    monkeypatch.setattr("django_backwave.store.atomic.committing", cut_off)
+    monkeypatch.setattr("django_backwave.store.settle.atomic.committing", cut_off)
     plain.start(code, limit=1)
 
     assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
@@ -610,8 +610,8 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
 @pytest.mark.parametrize(
     ("bound", "value", "done"),
     [
-        ("django_backwave.features.steps.run.MOST_STEPS", 5, 5),
-        ("django_backwave.features.steps.run.MOST_BYTES", 25, 3),
+        ("django_backwave.features.steps.step_runner.MOST_STEPS", 5, 5),
+        ("django_backwave.features.steps.step_runner.MOST_BYTES", 25, 3),
     ],
 )
 def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):

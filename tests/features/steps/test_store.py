@@ -9,7 +9,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store.atomic import LeaseGone, stepping
+from django_backwave.store.settle.atomic import LeaseGone, stepping
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
 from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 

@@ -19,13 +19,13 @@ from django_backwave.models import Attempt, Job, Key, Operation, Pause, Worker
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Limits, Severity, rows, schema
 from django_backwave.monitoring.reads.locks import write_lock_lasts
+from django_backwave.store.claim.release import release_unknown
 from django_backwave.store.database import clock
-from django_backwave.store.expire import expire, expire_waiting
-from django_backwave.store.heartbeat import announce, renew
+from django_backwave.store.maintenance.expire import expire, expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import reschedule, run_now
 from django_backwave.store.operate.pause import pause
-from django_backwave.store.release import release_unknown
+from django_backwave.store.running.heartbeat import announce, renew
 from tests.factories import (
     ERROR,
     FAILED,

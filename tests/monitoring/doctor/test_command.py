@@ -14,7 +14,7 @@ from django_backwave import operations
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from django_backwave.store.heartbeat import announce
+from django_backwave.store.running.heartbeat import announce
 from tests.factories import ready
 from tests.processes import run_command, wait_until
 from tests.worker.support import (

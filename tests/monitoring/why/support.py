@@ -1,7 +1,7 @@
 """A worker's row, and short ways to ask."""
 
 from django_backwave.monitoring.reads.why import explain
-from django_backwave.store.heartbeat import announce
+from django_backwave.store.running.heartbeat import announce
 from tests.factories import NOW, WORKER
 
 NAME = "shop.send_receipt"

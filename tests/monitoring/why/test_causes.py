@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from django_backwave import operations, why
 from django_backwave.base.ids import made_at
-from django_backwave.base.wordings import WORDINGS
+from django_backwave.base.why_messages import WORDINGS
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import (
@@ -27,10 +27,10 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads import why as reading
-from django_backwave.store import expire
 from django_backwave.store.database import clock
-from django_backwave.store.enqueue import insert_children
-from django_backwave.store.heartbeat import withdraw
+from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.maintenance import expire
+from django_backwave.store.running.heartbeat import withdraw
 from tests.admin.conftest import but_for_retries
 from tests.api import handlers
 from tests.factories import (

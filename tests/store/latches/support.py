@@ -5,9 +5,9 @@ from itertools import count
 from django_backwave import enqueue_many
 from django_backwave.core.outcome import Failed
 from django_backwave.models import Job
-from django_backwave.store import retention
 from django_backwave.store.database import clock
 from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.maintenance import retention
 from tests import factories
 from tests.factories import ERROR, SUCCEEDED, WORKER, report, send
 from tests.store.latches.handlers import step

@@ -11,7 +11,7 @@ from django_backwave.models import Action, Job
 from django_backwave.operations import RequeueResult
 from django_backwave.store.latches import descendants
 from django_backwave.store.latches.sweep import Sweeper
-from django_backwave.store.operate import matching
+from django_backwave.store.operate import bulk
 from tests.admin.conftest import staff, told, url
 from tests.store.latches.support import FATAL, finish, many, now, one, states, sweep
 from tests.store.races import race
@@ -236,8 +236,8 @@ class TestInTheAdmin:
         assert states(child) == state
 
     def test_discard_all_keeps_the_answer_from_request_to_request(self, root, monkeypatch):
-        monkeypatch.setattr(matching, "SLICE", 1)
-        monkeypatch.setattr("django_backwave.admin.jobs.matching.SLICES", 1)
+        monkeypatch.setattr(bulk, "SLICE", 1)
+        monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.SLICES", 1)
         child = one(parent := one())
         fail(parent)
 

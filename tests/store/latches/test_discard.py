@@ -12,8 +12,8 @@ from django_backwave.monitoring.doctor_checks import rows as doctor
 from django_backwave.monitoring.doctor_checks.results import Limits
 from django_backwave.monitoring.reads.latches import held_by_failures
 from django_backwave.operations import DiscardResult, RequeueResult
-from django_backwave.store import retention
-from django_backwave.store.operate import matching
+from django_backwave.store.maintenance import retention
+from django_backwave.store.operate import bulk
 from tests.factories import ready
 from tests.store.latches.support import FATAL, finish, one, start, states, sweep
 from tests.store.races import race
@@ -144,7 +144,7 @@ def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
 
 
 def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
-    monkeypatch.setattr(matching, "SLICE", 2)
+    monkeypatch.setattr(bulk, "SLICE", 2)
     jobs = []
     for _ in range(3):
         jobs.append(dead(tags=[TAG]))
@@ -195,7 +195,7 @@ def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
 
 def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
     job = dead()
-    monkeypatch.setattr(matching, "_ancestors", lambda *_: job.discard() and [])
+    monkeypatch.setattr(bulk, "_ancestors", lambda *_: job.discard() and [])
 
     assert not operations.requeue_matching(name="step").counts
     assert states(job) == "cancelled"

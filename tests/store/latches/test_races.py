@@ -9,7 +9,7 @@ from django_backwave import JobState
 from django_backwave.core.protocol import Verdict
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 from tests.factories import FAILED, report, send
 from tests.store.latches.support import claim, end, many, one, start, states, sweep
 from tests.store.races import PATIENCE, race, send_until_answered, together
@@ -33,7 +33,7 @@ def test_the_last_two_parents_end_at_one_instant():
 
 def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
     child, both = one(many(2)), Barrier(2)
-    monkeypatch.setattr(rows, "lock_free", rows.states)
+    monkeypatch.setattr(queries, "lock_free", queries.states)
     monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(PATIENCE))
 
     together(*(lambda job=job: end(job) for job in claim("default", 2)))

@@ -12,7 +12,7 @@ from django_backwave.client import registry
 from django_backwave.core.outcome import Unroutable
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
-from django_backwave.store.expire import expire, expire_dead
+from django_backwave.store.maintenance.expire import expire, expire_dead
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, WORKER, report, send
 from tests.store.latches.handlers import alert, doomed, total

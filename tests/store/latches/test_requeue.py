@@ -5,7 +5,7 @@ import pytest
 from django_backwave import JobState, operations
 from django_backwave.models import Job, Latch
 from django_backwave.store.latches.sweep import Sweeper
-from django_backwave.store.operate import matching
+from django_backwave.store.operate import bulk
 from tests.store.latches.support import FATAL, end, finish, many, one, start, states, sweep
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
@@ -79,7 +79,7 @@ def test_a_clean_up_waits_for_all_of_1500_parents():
 
 
 def test_no_child_is_free_between_two_slices(clock, monkeypatch):
-    monkeypatch.setattr(matching, "SLICE", 2)
+    monkeypatch.setattr(bulk, "SLICE", 2)
     outsider = one()
     chain = [one(outsider, if_failed="run_anyway", tags=[TAG])]
     for _ in range(6):
@@ -87,7 +87,7 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
     for each in (outsider, *chain):
         each.cancel()
         clock.advance(seconds=1)
-    requeue, free = matching.actions.requeue, set()
+    requeue, free = bulk.actions.requeue, set()
 
     def watched(*args, **options):
         results = requeue(*args, **options)
@@ -95,7 +95,7 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
         free.update(str(job.pk) for job in Job.objects.filter(state=JobState.READY))
         return results
 
-    monkeypatch.setattr(matching.actions, "requeue", watched)
+    monkeypatch.setattr(bulk.actions, "requeue", watched)
     operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
     assert free == {chain[0].id}
@@ -110,7 +110,7 @@ def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock,
     for _ in range(30 * (shape == "chain")):
         last = one(last, queue_name="book")
     first.cancel()
-    sweeper, requeue, races = Sweeper(), matching.actions.requeue, [None] * 3
+    sweeper, requeue, races = Sweeper(), bulk.actions.requeue, [None] * 3
     sweeper.sweep(using="default")
 
     def after_a_sweep(*args, **options):
@@ -120,7 +120,7 @@ def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock,
             sweeper.sweep(using="default")
         return requeue(*args, **options)
 
-    monkeypatch.setattr(matching.actions, "requeue", after_a_sweep)
+    monkeypatch.setattr(bulk.actions, "requeue", after_a_sweep)
     operations.requeue_matching(queue="book", state=JobState.CANCELLED)
     sweep()
 

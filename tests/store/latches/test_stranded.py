@@ -13,7 +13,7 @@ from django_backwave import JobState
 from django_backwave.core.latches import BY_HAND
 from django_backwave.models import Job, Latch
 from django_backwave.store.latches import stranded
-from django_backwave.worker import chores, clock
+from django_backwave.worker import clock, maintenance
 from tests.factories import SUCCEEDED, second_connection
 from tests.store.latches.handlers import render
 from tests.store.latches.support import FATAL, finish, many, one, states, sweep
@@ -139,7 +139,7 @@ def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
     worker, seen = support.chores(), []
 
     for at in (0, 4, 8, 12, 68):
-        worker.do(chores.SWEEP)
+        worker.do(maintenance.SWEEP)
         seen.append(states(first, last))
         if at == 8:
             strand(first)

@@ -9,10 +9,10 @@ from django_backwave import JobState, operations
 from django_backwave.core.latches import BLOCKING, IfFailed, Parent
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Latch
-from django_backwave.store import retention
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue import insert_children
-from django_backwave.store.keys import lock_of_pending
+from django_backwave.store.enqueue.enqueue import insert_children
+from django_backwave.store.enqueue.unique.keys import lock_of_pending
+from django_backwave.store.maintenance import retention
 from tests import factories
 from tests.factories import NOW, WORKER, new_job, second_connection
 from tests.processes import wait_until

@@ -9,8 +9,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave import enqueue_many
 from django_backwave.client import limits, registry
-from django_backwave.store.claim import claim as store_claim
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.claim.claim import claim as store_claim
+from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.limits.claim import LimitClaimer
 from django_backwave.worker.lanes import Lanes
 from tests.factories import LEASE, WORKER

@@ -9,7 +9,7 @@ from django_backwave import JobState, Limit, models, operations, why
 from django_backwave.client import registry
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.models import Job
-from django_backwave.store.release import release_unknown
+from django_backwave.store.claim.release import release_unknown
 from django_backwave.testing import run_jobs
 from tests.client.keyed import Size
 from tests.factories import WORKER, after, report, send

@@ -19,7 +19,7 @@ from django_backwave import JobState, enqueue_many, operations
 from django_backwave.core import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.database import clock
-from django_backwave.store.postgres.plans import PLANNER_SETTINGS
+from django_backwave.store.postgres.plan_cache import PLANNER_SETTINGS
 from tests.databases import chosen
 from tests.factories import second_connection
 from tests.processes import child_environment, wait_until

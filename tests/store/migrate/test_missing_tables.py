@@ -19,7 +19,7 @@ MIGRATION = """
 from django.db import migrations
 
 from django_backwave.models import Job
-from django_backwave.store.enqueue import insert_one
+from django_backwave.store.enqueue.enqueue import insert_one
 from tests.factories import new_job
 
 

@@ -12,8 +12,8 @@ from django_backwave import mistakes
 from django_backwave.core.bounds import LONGEST, RULE_LENGTH
 from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab.crontab import long_steps, plain_fields
-from django_backwave.features.schedules.crontab.times import UNITS, Cron, Every
+from django_backwave.features.schedules.crontab.parse import long_steps, plain_fields
+from django_backwave.features.schedules.crontab.rules import UNITS, Cron, Every
 from django_backwave.features.schedules.crontab.zones import zone_names, zone_of
 from django_backwave.features.schedules.decide import ScheduleRule
 

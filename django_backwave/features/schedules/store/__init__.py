@@ -1,1 +1,1 @@
-"""Writes schedules: ``enqueue.py`` for workers, ``moves.py`` for deploys, ``operate.py`` for operators."""
+"""Writes schedules: ``enqueue.py`` for workers, ``deploys.py`` for deploys, ``operate.py`` for operators."""

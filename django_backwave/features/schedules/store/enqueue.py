@@ -10,19 +10,21 @@ from uuid import UUID
 
 from django.db.models import F, OuterRef, Q, QuerySet, Subquery, Value
 
-from django_backwave.base.instants import to_utc
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.keys import Admission
 from django_backwave.core.states import UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.features.schedules.decide import CLOCK_ERROR, Row, key_of
 from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import by_instant
-from django_backwave.store import enqueue, keys, sequences
+from django_backwave.store import sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.keys import Landed
+from django_backwave.store.enqueue import enqueue
+from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique.keys import Landed
 
 #: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL makes it 1.
 LOCK_WAIT = 0.05

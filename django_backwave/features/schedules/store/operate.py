@@ -13,8 +13,8 @@ from django_backwave.models import Action, Schedule
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting, writing
-from django_backwave.store.enqueue import refuse_foreign_transaction
-from django_backwave.store.keys import Landed
+from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
+from django_backwave.store.enqueue.unique.keys import Landed
 
 #: A function that gets the row under its lock, or None if it is new, and raises to refuse a change.
 type Guard = Callable[[Row | None], None]

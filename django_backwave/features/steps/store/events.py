@@ -26,7 +26,7 @@ from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import writing
 from django_backwave.store.database.transactions import dropping_lost
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import queries
 from django_backwave.store.latches.sweep import Pager
 
 
@@ -92,7 +92,7 @@ def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) 
     if not job_ids:
         return False
     with writing(using):
-        idle = [pk for pk, state in rows.lock_free(job_ids, using).items() if state != RUNNING]
+        idle = [pk for pk, state in queries.lock_free(job_ids, using).items() if state != RUNNING]
         events = Event.objects.using(using).only("job_id", "name").readable()
         fresh = {each.pk: (each.job_id, each.name) for each in events.filter(job_id__in=idle, fresh=True)}
         if not fresh:
@@ -104,7 +104,7 @@ def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) 
             names[job_id].add(name)
         woken = {job_id for job_id, wait in waits if any(map(wait.may_await, names[job_id]))}
         at = clock.instant(using, now)
-        if count := rows.jobs(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
+        if count := queries.jobs(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
             notify.wake({notify.ANYWHERE}, using=using)
         return bool(count)
 
@@ -122,12 +122,12 @@ class Sweeper:
     """One worker's sweeps. It remembers how far they have come among the fresh events."""
 
     def __init__(self) -> None:
-        self._fresh = Pager(rows.BATCH)
+        self._fresh = Pager(queries.BATCH)
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
         """Wake the jobs of a slice of fresh events. Return whether any woke, and whether there are more."""
         found = self._fresh.next(_fresh(using).only("job_id").readable(), "job_id")
-        states = rows.states(set(found.values()), using)
+        states = queries.states(set(found.values()), using)
         for event_id, job_id in found.items():
             if job_id not in states:  # the job was pruned before the sender's commit
                 remove(event_id, using=using)

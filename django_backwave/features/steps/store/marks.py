@@ -15,10 +15,11 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
 from django_backwave.models.fields import as_text
 from django_backwave.models.readable import Readable
-from django_backwave.store import fence, marks
+from django_backwave.store import fence
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.locking import NOBODY, by_primary_key, waiting
+from django_backwave.store.running import marks
 
 
 def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:

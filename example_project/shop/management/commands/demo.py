@@ -22,7 +22,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_backwave import JobState
-from django_backwave.management.output import EscapingCommand
+from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.models import Job, Lease
 from django_backwave.models import Worker as WorkerRow
 from shop import gateway, middle, system

@@ -16,7 +16,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 
 from django_backwave.management.arguments import whole
-from django_backwave.management.output import EscapingCommand
+from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.system import why_no_workers
 from shop import made_up, system
 from shop.jobs import UNSERVED

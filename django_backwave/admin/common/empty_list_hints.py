@@ -1,0 +1,32 @@
+"""Says why a filter by error or tag finds no job."""
+
+from django.db.models import QuerySet
+from django.utils.translation import gettext as _
+
+from django_backwave.admin.common import display
+from django_backwave.client.notes import Word
+from django_backwave.core.outcome import short_class
+from django_backwave.core.user_input import exact_name
+from django_backwave.models import Job
+from django_backwave.monitoring.reads import job_list
+
+
+def for_error(typed: str, visible: QuerySet[Job]) -> str:
+    """Return the hint for an error's class; empty if recent jobs did fail with it."""
+    paths = job_list.recent_errors(visible)
+    classes = {short_class(path) for path in paths}
+    if typed in classes or typed in paths:
+        return ""
+    name = exact_name(typed, classes)
+    if name.nearest:
+        return display.unknown(name)
+    text = _("No recent job has failed with “%(error)s”. Type the whole name of the class, as rows show it.")
+    return text % {"error": typed}
+
+
+def for_tag(typed: str, visible: QuerySet[Job]) -> str:
+    """Return the hint for a tag; empty if some job has it."""
+    if job_list.has_tag(visible, *Word.parse(typed)):
+        return ""
+    text = _("No job has the tag “%(tag)s”. Type a whole label, such as vip, or key=value, such as order=7.")
+    return text % {"tag": typed}

@@ -1,0 +1,46 @@
+"""Finds out which features a project uses, so that the menu and the filters can leave out the others."""
+
+from contextlib import suppress
+
+from django.db import DatabaseError, InterfaceError, connections
+from django.db.models import Model
+from django.http import HttpRequest
+
+from django_backwave.conf import jobs_database
+from django_backwave.models import JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag
+from django_backwave.monitoring.reads import empty_tables
+from django_backwave.store.database.timeouts import time_limit
+
+#: A project uses a feature if its table has a row.
+_OPTIONAL: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
+
+#: Seconds for the query.
+_TIME_LIMIT = 0.5
+
+#: The last answer for each database. The pages of other apps take it, so that they send no query of ours.
+_unused: dict[str, set[type[Model]]] = {}
+
+
+def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
+    """Whether the feature of a model's table is known to be unused."""
+    using, state = jobs_database(), vars(request)
+    # Only over an open connection: the admin's index must not wait for a database that is away.
+    is_open = connections[using].connection is not None
+    if is_open and "backwave_looked" not in state and _is_ours(request, site):
+        state["backwave_looked"] = True
+        _unused[using] = _look(using)
+    return model in _unused.get(using, ())
+
+
+def _is_ours(request: HttpRequest, site: str) -> bool:
+    """Whether it asks for the index of this site, or for one of our pages there."""
+    if (match := request.resolver_match) is None or match.namespaces[-1:] != [site]:
+        return False
+    names = (match.url_name or "", match.kwargs.get("app_label", ""))
+    return match.url_name == "index" or any(each.startswith("django_backwave") for each in names)
+
+
+def _look(using: str) -> set[type[Model]]:
+    with suppress(DatabaseError, InterfaceError), time_limit(_TIME_LIMIT, using):
+        return empty_tables.empty(_OPTIONAL, using=using)
+    return set()

@@ -1,0 +1,315 @@
+"""Cancel, requeue or discard all that a list's filters match: a page says how many, and does it in slices.
+
+Each request commits a few slices and then offers to continue, so that it doesn't time out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.contrib import messages
+from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
+from django.db import connections
+from django.db.models import Q
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
+from django.template.response import TemplateResponse
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
+from django_backwave.admin.common.filters import (
+    PHASES,
+    STATES,
+    ErrorFilter,
+    ExactNameFilter,
+    NameFilter,
+    QueueFilter,
+    StateFilter,
+    TagFilter,
+)
+from django_backwave.admin.common.links import address
+from django_backwave.admin.jobs import confirm, outdated_generations
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.operations import (
+    CANCEL,
+    DISCARD,
+    REQUEUE,
+    Operation,
+    actor_of,
+    counted,
+    discard_choices,
+    log,
+    requeue_choices,
+    tell_counts,
+)
+from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, instant_in
+from django_backwave.admin.jobs.wait_filters import WAITS, LaneFilter, WaitsFilter
+from django_backwave.base.ids import new_id
+from django_backwave.base.timestamps import for_users
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import NOTE_LENGTH
+from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
+from django_backwave.store.operate import bulk as store
+
+#: The most slices that one request changes, and the most windows that it searches.
+SLICES, LOOKS = 5, 40
+
+#: The check boxes, whose answers are passed on from request to request.
+_BOXES = ("keep_failures", "spare_outdated", "spare_cancelled", "done")
+
+#: The filters that can be turned into a condition, each with its label. With any other, nothing is offered.
+KNOWN = {
+    str(each.parameter_name): (each, label)
+    for each, label in (
+        (StateFilter, gettext_lazy("State")),
+        (WaitsFilter, gettext_lazy("Waits for")),
+        (QueueFilter, gettext_lazy("Queue")),
+        (NameFilter, gettext_lazy("Name contains")),
+        (ExactNameFilter, gettext_lazy("Name")),
+        (ErrorFilter, gettext_lazy("Error")),
+        (LaneFilter, gettext_lazy("Lane")),
+        (TagFilter, gettext_lazy("Tag")),
+        (SinceFilter, gettext_lazy("Due or finished since")),
+        (UntilFilter, gettext_lazy("Due or finished before")),
+    )
+}
+
+#: The page's title, what will happen, and the button.
+_TEXTS = {
+    CANCEL.verb: (
+        gettext_lazy("Cancel all that match"),
+        gettext_lazy(
+            "Waiting jobs will never run, and running jobs are asked to stop. Jobs that have finished stay "
+            "as they are."
+        ),
+        gettext_lazy("Cancel them all"),
+    ),
+    REQUEUE.verb: (
+        gettext_lazy("Requeue all that match"),
+        gettext_lazy(
+            "Dead-lettered, quarantined and cancelled jobs become due now, unless another job of their key "
+            "is unfinished. The jobs that were cancelled because of them come back too. Discarded jobs and "
+            "all others stay as they are."
+        ),
+        gettext_lazy("Requeue them all"),
+    ),
+    DISCARD.verb: (
+        gettext_lazy("Discard all that match"),
+        gettext_lazy(
+            "Dead-lettered and quarantined jobs are closed without running, and the jobs that wait for them "
+            "are cancelled, unless you say below that the work was done by hand. All others stay as they are."
+        ),
+        gettext_lazy("Discard them all"),
+    ),
+}
+
+
+def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]:
+    """Return what to offer below a list, each with its address."""
+    query = request.GET.copy()
+    for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
+        query.pop(name, None)
+    if (chosen := _chosen(query, request, model_admin)) is None:
+        return []
+    state = JobState.WAITING if query.get("waits") else chosen.state
+    offers = (
+        (CANCEL, _("Cancel all…"), state is None or not state.is_terminal),
+        (REQUEUE, _("Requeue all…"), state is None or state in REQUEUEABLE),
+        (DISCARD, _("Discard all…"), state is None or state in GIVEN_UP),
+    )
+    return [
+        (label, _address(model_admin, operation, query))
+        for operation, label, fits in offers
+        if fits and model_admin.allows(request, operation)
+    ]
+
+
+def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Operation) -> HttpResponse:
+    """Ask on GET; on POST do some slices, and ask whether to go on until all is done."""
+    if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
+        raise PermissionDenied
+    if (chosen := _chosen(request.GET, request, model_admin)) is None:
+        raise BadRequest(f"Only valid filters by {', '.join(KNOWN)} can select all jobs at once.")
+    if request.method != "POST":
+        if operation is CANCEL and _shuffles_ids(connections[jobs_database()]):
+            text = _("This MariaDB release will miss some jobs. Upgrade it, or use cancel_matching().")
+            messages.warning(request, text)
+        start, total = _start(operation, chosen)
+        return _page(request, model_admin, operation, chosen, total=total, before=start)
+    counts, before = _so_far(request.POST, operation)
+    try:
+        step = _step(request, operation, chosen)
+    except ValidationError as error:
+        messages.error(request, " ".join(error.messages))
+        return _page(
+            request, model_admin, operation, chosen, total=_start(operation, chosen)[1], before=before
+        )
+    results, before = _work(request, operation, step, before)
+    counts += Counter(results.values())
+    if before is not None:
+        return _page(request, model_admin, operation, chosen, counts=counts, before=before)
+    spared = [_("cancelled and expired jobs left out")] if "spare_cancelled" in request.POST else []
+    tell_counts(request, operation, counts, counted(operation, counts) + spared or [_("Nothing matched.")])
+    return HttpResponseRedirect(
+        address("job_changelist", site=model_admin.admin_site.name, query=request.GET)
+    )
+
+
+def _shuffles_ids(connection: Any) -> bool:
+    """Whether the server sorts UUIDs by their last bytes (MDEV-29959), so that a new id is not the last."""
+    version = connection.mysql_version if getattr(connection, "mysql_is_mariadb", False) else ()
+    return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
+
+
+def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callable[..., store.Slice]:
+    """Return what does one slice. Raises ValidationError."""
+    options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
+    if operation is CANCEL:
+        return partial(store.cancel_step, chosen.where, **options)
+    options["state"] = chosen.state
+    if operation is DISCARD:
+        return partial(store.discard_step, chosen.where, **discard_choices(request.POST), **options)
+    spared = Q(state=JobState.CANCELLED.value) if "spare_cancelled" in request.POST else Q()
+    return partial(store.requeue_step, chosen.where & ~spared, **requeue_choices(request.POST), **options)
+
+
+def _work(
+    request: HttpRequest, operation: Operation, do_slice: Callable[..., store.Slice], before: UUID | None
+) -> tuple[dict[UUID, Enum], UUID | None]:
+    """Do what one request may do; return its results, and where the next one goes on, None if all is done."""
+    results: dict[UUID, Enum] = {}
+    slices = looks = 0
+    while slices < SLICES and looks < LOOKS:
+        step = do_slice(before=before)
+        log(request, operation, step.results)
+        results |= step.results
+        before = step.before
+        if before is None:
+            break
+        slices += bool(step.results)
+        looks += 1
+    return results, before
+
+
+def _page(
+    request: HttpRequest,
+    model_admin: JobAccess,
+    operation: Operation,
+    chosen: _Chosen,
+    *,
+    total: store.Count | None = None,
+    counts: Counter[Enum] | None = None,
+    before: UUID | None = None,
+) -> HttpResponse:
+    title, effect, button = _TEXTS[operation.verb]
+    context = {
+        **model_admin.admin_site.each_context(request),
+        "title": title,
+        "effect": effect,
+        "button": button,
+        "opts": model_admin.opts,
+        "media": model_admin.media,
+        **model_admin.database_context(),
+        "filters": chosen.in_words,
+        "total": total and _total(total),
+        "verb": operation.verb,
+        "jobs": confirm.table(request, model_admin, total.examples) if total else [],
+        "old": outdated_generations.table(request, model_admin, total.keyed) if total else None,
+        "shows_all": total and total.exact and total.number == len(total.examples),
+        "counts": _(", ").join(counted(operation, counts)) if counts else "",
+        "hidden": {result.name: counts[result] for result in operation.single if counts[result]}
+        if counts
+        else {},
+        "before": before,
+        "cancelled": _cancelled(chosen) if total and operation is REQUEUE and chosen.state is None else "",
+        "ticked": [name for name in _BOXES if name in request.POST],
+        "note": request.POST.get("note", "").replace("\0", ""),
+        "longest_note": NOTE_LENGTH,
+        "back_query": request.GET.urlencode(),
+    }
+    request.current_app = model_admin.admin_site.name
+    return TemplateResponse(request, "admin/django_backwave/matching.html", context)
+
+
+def _so_far(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
+    """Read what earlier requests have done."""
+    try:
+        counts = Counter({result: int(form.get(result.name) or 0) for result in operation.single})
+        before = UUID(str(form["before"])) if form.get("before") else None
+    except ValueError as error:
+        raise BadRequest("The form is incomplete. Start again from the list.") from error
+    return counts, before
+
+
+class _Chosen(NamedTuple):
+    """The jobs that the list's filters select, as far as the user may see them."""
+
+    where: Q
+    state: JobState | None
+    in_words: list[tuple[Any, Any]]
+
+
+def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _Chosen | None:
+    """Read the filters as the list does; return None if one of them can't be used here."""
+    if not set(query) <= set(KNOWN):
+        return None
+    if "tag" in query and not request.user.has_perm(VIEW_PAYLOAD):
+        return None
+    where, values = model_admin.visible(request), dict[str, Any]()
+    for name, (kind, _label) in KNOWN.items():
+        spec = kind(request, dict(query.lists()), model_admin.model, model_admin)
+        if spec.problem:
+            return None
+        if (value := spec.value()) is not None:
+            where, values[name] = where & spec.condition(value), value
+    if values.get("state") in PHASES and not model_admin.filters_by_phase(request):
+        return None
+    words = [(KNOWN[name][1], _in_words(name, value)) for name, value in values.items()]
+    return _Chosen(where, STATES.get(values.get("state", "")), words)
+
+
+def _in_words(name: str, value: str) -> Any:
+    match name:
+        case "state":
+            return dict(StateFilter.options)[value]
+        case "waits":
+            return WAITS[value]
+        case "lane" if "/" not in value:
+            return _("every lane of the limit %(limit)s") % {"limit": value}
+        case "since" | "until":
+            return display.instant(for_users(instant_in(value)))
+    return value
+
+
+def _start(operation: Operation, chosen: _Chosen) -> tuple[UUID, store.Count]:
+    """Return where to begin and how many jobs match. Jobs that come up after the count are left alone."""
+    using = jobs_database()
+    if operation is CANCEL:
+        return new_id(), store.count(chosen.where & store.CANCELLABLE, using=using)
+    start = store.requeue_start(using=using)
+    count = store.count_requeueable if operation is REQUEUE else store.count_discardable
+    return start, count(chosen.where, state=chosen.state, using=using)
+
+
+def _cancelled(chosen: _Chosen) -> str:
+    """Say how many of the jobs were cancelled or have expired, or nothing if there are none."""
+    where = chosen.where & store.STOPPED
+    found = store.count_requeueable(where, state=JobState.CANCELLED, using=jobs_database())
+    return _total(found) if found.number or not found.exact else ""
+
+
+def _total(total: store.Count) -> str:
+    number = f"{total.number:,}"
+    if total.exact:
+        return ngettext("%(number)s job", "%(number)s jobs", total.number) % {"number": number}
+    return _("At least %(number)s jobs (not all were counted)") % {"number": number}
+
+
+def _address(model_admin: JobAccess, operation: Operation, query: QueryDict) -> str:
+    return address(f"job_matching_{operation.verb}", site=model_admin.admin_site.name, query=query)

@@ -1,0 +1,163 @@
+"""The part of a job's page that shows its key and the key's generations."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.jobs.detail_page import Facts
+from django_backwave.base.durations import NOTHING, seconds_between
+from django_backwave.core.states import TERMINAL, ReadyPhase
+from django_backwave.models import Job, Key
+from django_backwave.monitoring.reads.ready_phases import phases_of
+from django_backwave.store.reads import generations
+
+#: How many generations a page lists, the newest of them.
+MOST = 20
+
+_TERMINAL = [state.value for state in TERMINAL]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """One generation: whether it is the job whose page this is, and its cells."""
+
+    here: bool
+    cells: tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyPart:
+    """The page's part about the key. ``all_url``: the list of all generations, if there are more."""
+
+    facts: Facts
+    rows: list[Row]
+    all_url: str
+    busy: str
+    has_newer: bool
+    runs_after_newer: bool
+    may_run_again: bool
+
+
+def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -> KeyPart | None:
+    """Read what is known of a job's key, None if it has none. ``site``: where links lead."""
+    if job.key is None:
+        return None
+    row = generations.row(job.queue, job.key, using=using)
+    there = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
+    unfinished = generations.unfinished(job.queue, job.key, using=using)
+    phases = phases_of([*there, unfinished] if unfinished else there, using=using, now=now)
+    newer = row.job_id if row and row.job_id != job.pk else None
+    every = list_address(job.queue, job.key, site)
+    is_only_job = job.generation == 1 and newer is None and len(there) <= 1
+    facts: Facts = [(_("Key"), linked(every, format_html("<code>{}</code>", job.key)))]
+    if not is_only_job:
+        facts.append((_("Generation"), job.generation))
+    facts += [
+        (_("Leads to"), _leads_to(job, row, unfinished, there, phases, site)),
+        (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
+    ]
+    if row is not None:
+        facts.append((_("Last used"), display.instant_and_relative(row.used_at, now)))
+    return KeyPart(
+        facts=facts,
+        rows=[]
+        if is_only_job
+        else [_row(each, phases.get(each.pk), job, now, site) for each in there[:MOST]],
+        all_url=every if len(there) > MOST else "",
+        busy=_busy(job, unfinished),
+        has_newer=newer is not None,
+        runs_after_newer=newer is not None and job.state not in _TERMINAL and _has_ended(newer, there),
+        may_run_again=may_run and unfinished is None and job.state in _TERMINAL,
+    )
+
+
+def _leads_to(
+    job: Job,
+    row: Key | None,
+    unfinished: Job | None,
+    there: Sequence[Job],
+    phases: dict[UUID, ReadyPhase],
+    site: str,
+) -> Any:
+    """Return what an enqueue meets: the newest unfinished generation, or else the newest."""
+    if unfinished is None and row is not None and row.job_id not in {each.pk for each in there}:
+        return pruned(row)
+    current = unfinished or next(iter(there), None)
+    if current is None or current.pk == job.pk:
+        return _("this job")
+    return format_html("{} {}", _linked(current, site), display.state_badge(current, phases.get(current.pk)))
+
+
+def pruned(key: Key) -> SafeString:
+    """Return the last generation of a key whose job is gone, and how that ended."""
+    text = _("generation %(number)s, pruned") % {"number": key.generation}
+    return format_html("{} {}", text, display.ended_as(key.settled_as))
+
+
+def remembered(key: Key, now: datetime) -> Any:
+    """Return until when a key is remembered."""
+    if key.forget_at is None:
+        return _("forever")
+    if seconds_between(now, key.forget_at) <= 0:
+        return _("as long as one of its jobs exists")
+    return display.instant_and_relative(key.forget_at, now)
+
+
+def _has_ended(job_id: UUID, there: Sequence[Job]) -> bool:
+    """A generation that is not there has been pruned, and so has ended too."""
+    return all(each.state in _TERMINAL for each in there if each.pk == job_id)
+
+
+def _busy(job: Job, unfinished: Job | None) -> str:
+    if unfinished is None or unfinished.pk == job.pk or job.state not in _TERMINAL:
+        return ""
+    text = _("Generation %(number)s of its key is unfinished: until it ends, this job cannot run again.")
+    return text % {"number": unfinished.generation}
+
+
+def _row(each: Job, phase: ReadyPhase | None, job: Job, now: datetime, site: str) -> Row:
+    here = each.pk == job.pk
+    return Row(
+        here=here,
+        cells=(
+            each.generation if here else _linked(each, site),
+            display.state_badge(each, phase),
+            display.when(each.enqueued_at, now),
+            NOTHING if each.finished_at is None else display.when(each.finished_at, now),
+            each.start_number,
+            display.failures(each),
+        ),
+    )
+
+
+def _linked(job: Job, site: str) -> SafeString:
+    text = _("generation %(number)s") % {"number": job.generation}
+    return linked(address("job_change", job.pk, site=site), text)
+
+
+def list_address(queue: str, key: str, site: str) -> str:
+    """Return the address of the list of a key's generations."""
+    return address("job_changelist", site=site, query={"queue": queue, "key": key})
+
+
+def prepared(job: Job, *, now: datetime, using: str) -> Facts:
+    """Return what is known of the prepared enqueue that fixed a job's id, if there was one."""
+    operation = generations.operation_of(job.pk, using=using)
+    if operation is None:
+        return []
+    never = _("no job: it was resolved as not applied")
+    return [
+        (_("Result"), never if operation.job_id is None else _("this job")),
+        (_("Recorded"), display.instant_and_relative(operation.recorded_at, now)),
+        (_("Deadline"), display.instant_and_relative(operation.deadline, now)),
+    ]

@@ -1,0 +1,90 @@
+"""Shows the jobs whose key has a newer generation, before they are requeued or run again."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from heapq import nlargest
+from typing import Any
+from uuid import UUID
+
+from django.db.models import Q
+from django.http import HttpRequest
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import job_link
+from django_backwave.admin.common.table import TEXT, Table
+from django_backwave.admin.jobs import key_panel, list_cells
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.operations import REQUEUE, RUN_AGAIN, Operation
+from django_backwave.base.durations import NOTHING
+from django_backwave.conf import jobs_database
+from django_backwave.core.states import TERMINAL
+from django_backwave.models import Job
+from django_backwave.monitoring.reads.ready_phases import phases_of
+from django_backwave.store.common.end_columns import DISCARDED
+from django_backwave.store.operate import outdated_generations
+from django_backwave.store.operate.bulk import REQUEUEABLES
+from django_backwave.store.reads import generations
+
+#: The most rows of the table.
+MOST = 10
+
+
+def for_operation(
+    request: HttpRequest, model_admin: JobAccess, operation: Operation, job_ids: Collection[UUID]
+) -> Table | None:
+    """Return the table for those of the jobs that an operation would run again."""
+    if operation not in (REQUEUE, RUN_AGAIN):
+        return None
+    taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
+    jobs = model_admin.get_queryset(request).filter(taken, pk__in=job_ids, key__isnull=False)
+    return table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
+
+
+def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> Table | None:
+    """Return those of the jobs that are old generations, or None.
+
+    Also those whose newest is requeued with them: it may have run by the time that a later slice takes them.
+    """
+    using, site = jobs_database(), model_admin.admin_site.name
+    newest = outdated_generations.among(job_ids, using=using)
+    if not newest:
+        return None
+    visible: Any = model_admin.get_queryset(request)
+    shown = visible.filter(pk__in=nlargest(MOST, newest)).defer(*model_admin.list_defer)
+    jobs = list(shown.order_by("-pk"))
+    details = model_admin.details(request, jobs)
+    newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
+    newer_jobs = generations.states_of(newer_ids, using=using)
+    phases = phases_of(newer_jobs.values(), using=using)
+    newer = {
+        pk: format_html("{} {}", job_link(pk, site), display.state_badge(job, phases.get(pk)))
+        for pk, job in newer_jobs.items()
+    }
+    title = ngettext(
+        "%(count)s job is older than its key's newest job",
+        "%(count)s jobs are older than their keys' newest jobs",
+        len(newest),
+    )
+    return Table(
+        title % {"count": f"{len(newest):,}"},
+        {_("Job"): TEXT, _("Name"): TEXT, _("Newest job of its key"): TEXT},
+        [
+            (
+                job_link(job.pk, site),
+                list_cells.name_cell(job, details[job.pk]),
+                newer.get(newest[job.pk]) or _pruned(job),
+            )
+            for job in jobs
+        ],
+        more=_("These are the latest %(count)d.") % {"count": MOST} if len(newest) > MOST else "",
+    )
+
+
+def _pruned(job: Job) -> str:
+    """Return how the newest job of a key ended, if it was pruned. Otherwise the user may not see it."""
+    row = generations.row(job.queue, job.key or "", using=jobs_database())
+    return key_panel.pruned(row) if row and row.settled_as is not None else NOTHING

@@ -1,0 +1,46 @@
+"""The number of jobs in each state, above the list."""
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from django.db.models import QuerySet
+from django.http import HttpRequest
+
+from django_backwave.conf import jobs_database
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
+from django_backwave.monitoring.reads import job_list, ready_phases
+from django_backwave.store.reads.queues import Number
+
+
+class StateCount(NamedTuple):
+    """One link to the list of a state. ``is_shown``: this is that list."""
+
+    label: str
+    number: str
+    url: str
+    is_shown: bool
+
+
+def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
+    """Count all jobs, or those that a user is ``limited_to``. Filters don't count, so the links drop them."""
+    chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
+    return [
+        StateCount(
+            label=str(label), number=str(number), url=f"?state={value}", is_shown=chosen == {"state": value}
+        )
+        for value, label, number in _count_tabs(limited_to, by_phase=by_phase, using=jobs_database())
+    ]
+
+
+def _count_tabs(
+    limited_to: QuerySet[Job] | None, *, by_phase: bool, using: str
+) -> Iterator[tuple[str, Any, Number]]:
+    """Yield each tab's value of ``state``, its label and its count. ``by_phase`` divides the ready jobs."""
+    for state, label in STATE_LABELS.items():
+        if state is JobState.READY and by_phase:
+            for phase, number in ready_phases.count_phases(limited_to, using=using).items():
+                yield phase.value, PHASE_LABELS[phase], number
+        else:
+            yield state.label, label, job_list.count(state, limited_to, using=using)

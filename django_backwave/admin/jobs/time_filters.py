@@ -1,0 +1,65 @@
+"""The filters by the time that the list of jobs shows: when a job ended, and before that when it is due."""
+
+from datetime import datetime
+
+from django.core.exceptions import ValidationError
+from django.db.models import Q
+from django.forms.utils import from_current_timezone
+from django.utils import timezone
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.user_input import cleaned
+
+EXAMPLE = "2026-03-01 14:30"
+
+
+class SinceFilter(TypedFilter):
+    """Jobs at or after a time."""
+
+    title = _("due or finished since")
+    parameter_name = "since"
+    lookup = "gte"
+    placeholder = EXAMPLE
+
+    def broken_rule(self, value: str) -> str:
+        """Refuse other orders of day and month, which can be read in two ways."""
+        try:
+            instant_in(value)
+        except ValidationError:
+            rule = _("The clocks of %(zone)s skip or repeat this time. Add its offset, such as +01:00.")
+        except (OverflowError, ValueError):
+            rule = _("Type a date or a time in %(zone)s, with the year first, such as %(example)s.")
+        else:
+            return ""
+        return rule % {"zone": timezone.get_current_timezone_name(), "example": EXAMPLE}
+
+    def condition(self, value: str) -> Q:
+        """Keep the jobs on this side of the time."""
+        return self.either(value)
+
+    @classmethod
+    def either(cls, value: str) -> Q:
+        """Return the condition for jobs of any state."""
+        return cls.on("finished_at", value) | (Q(finished_at=None) & cls.on("due_at", value))
+
+    @classmethod
+    def on(cls, column: str, value: str) -> Q:
+        """Return the condition for jobs of which it is known which column the list shows."""
+        return Q(**{f"{column}__{cls.lookup}": instant_in(value)})
+
+
+class UntilFilter(SinceFilter):
+    """Jobs before a time."""
+
+    title = _("due or finished before")
+    parameter_name = "until"
+    lookup = "lt"
+
+
+def instant_in(typed: str) -> datetime:
+    """Read a time as it is typed, in the current time zone unless it has an offset."""
+    text = cleaned(typed).upper().replace(" UTC", "Z")  # as why() and the logs write it
+    read = datetime.fromisoformat(text)
+    return to_utc(read if timezone.is_aware(read) else from_current_timezone(read))

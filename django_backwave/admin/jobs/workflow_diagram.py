@@ -1,0 +1,162 @@
+"""The picture of a workflow on a job's page: a column for each depth, and in it a box for each job name."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import batched, pairwise
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import QuerySet
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
+from django_backwave.core.latches import IfFailed
+from django_backwave.core.states import GIVEN_UP, READY, JobState, ReadyPhase
+from django_backwave.models import Job
+from django_backwave.monitoring.reads.ready_phases import phases_by_id
+from django_backwave.monitoring.reads.workflow import Id, Workflow
+from django_backwave.store.latches import queries
+
+#: The most depths that all get a column, the most boxes in one, and the most ids that a search takes.
+MOST_DEPTHS, MOST_BOXES, MOST_IDS = 12, 8, 50
+
+#: Failures first, then what the others wait for.
+_ORDER = (
+    JobState.DEAD_LETTERED,
+    JobState.QUARANTINED,
+    JobState.RUNNING,
+    JobState.READY,
+    JobState.CANCELLED,
+    JobState.WAITING,
+    JobState.SUCCEEDED,
+)
+
+
+class Node(NamedTuple):
+    """A job of the workflow. ``rank``: the place of its state in ``_ORDER``."""
+
+    rank: int
+    name: str
+    pk: Id
+    phase: ReadyPhase | None
+
+
+class Box(NamedTuple):
+    """The jobs of one name. ``after``: their parents' names, if the column before does not tell them."""
+
+    name: str
+    counts: list[str]
+    after: str
+    has_failed: bool
+    is_here: bool
+
+
+class Column(NamedTuple):
+    """One depth or several. ``more`` counts the boxes that are left out."""
+
+    depths: str
+    boxes: list[Box]
+    more: str
+
+
+class Picture:
+    """Shows only ``visible`` jobs. It has no columns if the job has no relatives."""
+
+    def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
+        self._here, self._site = job_id.int, site
+        self._workflow = workflow = Workflow(job_id, using=visible.db)
+        self.columns: list[Column] = []
+        if not workflow.parents:
+            return
+        depths = workflow.depths()
+        self._nodes = _nodes(depths, visible, by_phase=by_phase)
+        self.is_cut, self.has_gaps = workflow.is_cut, len(self._nodes) < len(depths)
+        self.if_failed = _if_failed(job_id, visible.db)
+        by_depth = defaultdict(list)
+        for node in self._nodes.values():
+            by_depth[depths[node.pk]].append(node)
+        before: set[str] = set()
+        for span in _spans(by_depth, here=depths[self._here]):
+            if nodes := [node for depth in span for node in by_depth[depth]]:
+                self.columns.append(self._column(span, nodes, before))
+                before = {node.name for node in nodes}
+
+    def _column(self, span: range, nodes: list[Node], before: set[str]) -> Column:
+        by_name = defaultdict(list)
+        for node in sorted(nodes):
+            by_name[node.name].append(node)
+        here = self._nodes.get(self._here)
+        boxes = [
+            self._box(jobs, before if len(span) == 1 else None, is_here=here in jobs)
+            for place, jobs in enumerate(by_name.values())
+            if place < MOST_BOXES or here in jobs
+        ]
+        depths = f"{span[0]:,}" if len(span) == 1 else f"{span[0]:,}\N{EN DASH}{span[-1]:,}"
+        return Column(depths, boxes, display.and_more(len(by_name) - len(boxes)))
+
+    def _box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
+        by_state = defaultdict(list)
+        for job in sorted(jobs, key=lambda job: (job.rank, job.phase or "")):
+            by_state[job.phase or _ORDER[job.rank]].append(job.pk)
+        parents = set[Id]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
+        after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
+        is_told = before is None or not after or after == before
+        return Box(
+            name=display.job_name(jobs[0].name),
+            counts=[self._count(jobs[0].name, state, ids) for state, ids in by_state.items()],
+            after="" if is_told else display.listed(sorted({each.split(".")[-1] for each in after}), most=3),
+            has_failed=not GIVEN_UP.isdisjoint(by_state),
+            is_here=is_here,
+        )
+
+    def _count(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> str:
+        url = (
+            address("job_change", UUID(int=ids[0]), site=self._site)
+            if len(ids) == 1
+            else address("job_changelist", site=self._site, query=self._query(name, state, ids))
+        )
+        badge = display.phase_badge(state) if isinstance(state, ReadyPhase) else display.ended_as(state)
+        return linked(url, format_html("{} {}", f"{len(ids):,}", badge))
+
+    def _query(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> dict[str, Any]:
+        """Select many jobs by a relative that they share. Without one, only the first can be listed."""
+        sides = {"parent": self._workflow.parents, "child": self._workflow.children}
+        for side, relatives in sides.items() if len(ids) > MOST_IDS else ():
+            if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
+                value = state.value if isinstance(state, ReadyPhase) else state.label
+                return {side: UUID(int=min(shared)), "job": name, "state": value}
+        return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MOST_IDS])}
+
+
+def _nodes(ids: Iterable[Id], visible: Any, *, by_phase: bool) -> dict[Id, Node]:
+    jobs = visible.order_by().filter(state__in=_ORDER).values_list("pk", "name", "state")
+    found = [job for batch in batched(ids, queries.BATCH) for job in jobs.filter(pk__in=batch)]
+    ready = [pk for pk, _name, state in found if state == READY] if by_phase else []
+    phases: dict[UUID, ReadyPhase] = {}
+    for batch in batched(ready, queries.BATCH):
+        phases |= phases_by_id(batch, using=visible.db)
+    return {pk.int: Node(_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found}
+
+
+def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
+    """Return the depths of each column. In a deep workflow, only this job's and the worst stay apart."""
+    last = max(by_depth, default=here)
+    apart: Iterable[int] = range(1, last + 1)
+    if last > MOST_DEPTHS:
+        ranked = sorted((min(nodes).rank, depth) for depth, nodes in by_depth.items())
+        worst = [depth for rank, depth in ranked[:3] if rank < _ORDER.index(JobState.CANCELLED)]
+        apart = {here - 1, here, here + 1, *worst}
+    edges = {1, last + 1, *apart, *(depth + 1 for depth in apart)}
+    return [range(*pair) for pair in pairwise(sorted(edges))]
+
+
+def _if_failed(job_id: UUID, using: str) -> str:
+    """Say what a parent's failure does to a waiting job, unless it just goes on waiting."""
+    latches = queries.shut(using).filter(child_id=job_id).only("if_failed")
+    texts: dict[str | None, str] = {
+        IfFailed.CANCEL: _("If a parent fails, this job is cancelled."),
+        IfFailed.RUN_ANYWAY: _("This job runs even if a parent fails."),
+    }
+    return texts.get(next(iter(latches.values_list("if_failed", flat=True)[:1]), None), "")

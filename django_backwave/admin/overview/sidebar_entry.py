@@ -1,0 +1,45 @@
+"""Puts the overview into the admin's side bar."""
+
+from typing import TYPE_CHECKING, Any
+
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.db.models import Model
+from django.http import HttpRequest, HttpResponseRedirect
+from django.urls import path, reverse
+from django.utils.text import format_lazy
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin.common.base import ReadOnlyAdmin
+from django_backwave.admin.lazy_imports import later
+from django_backwave.models import Overview
+
+if TYPE_CHECKING:
+    from django_backwave.admin.overview import permissions
+else:
+    permissions = later("admin.overview.permissions")
+
+# The admin sorts its menu by these names. A page doesn't show the space, and it sorts before every letter.
+Overview._meta.verbose_name_plural = format_lazy(" {}", _("Overview"))
+
+
+@admin.register(Overview)
+class OverviewAdmin(ReadOnlyAdmin):
+    """Leads to the app's own page, which shows the overview."""
+
+    def get_urls(self) -> list[Any]:
+        """Return only the address that the side bar links to: there are no rows to show."""
+        view = self.admin_site.admin_view(self.changelist_view)
+        return [path("", view, name="django_backwave_overview_changelist")]
+
+    def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
+        """Offer the entry to those who would find the overview there."""
+        return permissions.Viewer.of(request, site_name=self.admin_site.name) is not None
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
+        """Lead to the overview."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        return HttpResponseRedirect(
+            reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
+        )

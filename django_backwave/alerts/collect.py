@@ -1,0 +1,121 @@
+"""Collects what needs attention in all databases. No fault of one rule or database hides the others."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+
+from django.db import OperationalError
+from django.utils.translation import gettext as _
+
+from django_backwave.alerts import decide
+from django_backwave.alerts.decide import Finding, Unread
+from django_backwave.alerts.links import link
+from django_backwave.base.why_messages import visible
+from django_backwave.logs import get_logger
+from django_backwave.models import Job
+from django_backwave.models.readable import is_unreadable
+from django_backwave.monitoring import needs_attention
+from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.errors import is_of_database
+from django_backwave.store.database.locking import has_row_locks
+
+logger = get_logger("monitoring")
+
+
+class Survey:
+    """The findings of one look, in ``seen``, and what may be missing from them, in ``unread``.
+
+    ``current_keys`` has each finding's key, by the key that earlier releases give it.
+    """
+
+    def __init__(self, now: float, *, after_drain: bool) -> None:
+        self._now, self._after_drain = now, after_drain
+        self.seen: dict[str, Finding] = {}
+        self.unread = Unread(set(), set(), set())
+        self.current_keys: dict[str, str] = {}
+
+    def read_databases(self, errors: Mapping[str, Exception]) -> None:
+        """Judge each database. ``errors``: what those have raised in which the turn could not be taken."""
+        for using in watched():
+            figures = Figures(using)
+            # A server that is away would only be waited for again.
+            figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
+            if not figures.failed:
+                figures.read(partial(self._judge, figures))
+            if figures.failed:
+                self.unread.databases.add(using)
+                self._add(Concern(_("The database does not answer, or not in time."), ""), using)
+        for key, finding in self.seen.items():
+            # An outbox waits for the database that is away.
+            if self.unread.databases and decide.about(key)[0] == "undelivered":
+                self.seen[key] = finding._replace(is_echo=True)
+
+    def _judge(self, figures: Figures) -> None:
+        using, guard = figures.using, partial(self._isolating, figures.using)
+        deaths: dict[object, float] = {}
+        with guard("given-up"):
+            deaths = _last_deaths(figures)
+            if figures.more_given_up:
+                self.unread.dead_letters.add(using)
+        for concern in needs_attention.concerns(figures, guard):
+            if not (self._after_drain and concern.rule == "no-worker"):
+                with guard(concern.rule):
+                    self._add(concern, using, last_death=deaths.get(concern.subject, 0.0))
+        # Echoes are kept, or they would count as resolved. A drain's end explains no unserved queue.
+        own = ("unserved", "unserved-lane") if self._after_drain else ()
+        for concern in needs_attention.judged(figures, guard):
+            with guard(concern.rule):
+                self._add(concern, using, is_echo=concern.rule not in own)
+
+    @contextmanager
+    def _isolating(self, using: str, rule: str) -> Iterator[None]:
+        """Turn a rule's exception into a finding. A database's error would also fail the other rules."""
+        try:
+            yield
+        except Exception as error:
+            if is_of_database(error) and not is_unreadable(error):
+                raise
+            if (using, rule) not in self.unread.rules:
+                self.unread.rules.add((using, rule))
+                error_name = type(error).__name__
+                # Each worker may come here each minute, and an ERROR might be mailed.
+                line = "action=rule_failed database=%s rule=%s error=%s"
+                logger.warning(line, using, rule, error_name, exc_info=error)
+                text = _("The rule %(rule)s can't be checked: %(error)s. See action=rule_failed in the log.")
+                text %= {"rule": rule, "error": error_name}
+                self._add(Concern(text, "", rule="rule-failed", subject=rule), using)
+
+    def _add(self, concern: Concern, using: str, *, last_death: float = 0.0, is_echo: bool = False) -> None:
+        """Add a finding unless its key has one. ``last_death``: when its newest dead letter ended."""
+        identity = (using, concern.rule, concern.queue, concern.subject)
+        if (key := decide.key_of(*identity)) in self.seen:
+            return
+        self.current_keys[decide.former_key_of(*identity)] = key
+        self.seen[key] = Finding(
+            database=using,
+            text=_text(concern, using),
+            url=link(using, concern),
+            first_seen=self._now,
+            last_seen=self._now,
+            last_death=last_death,
+            is_echo=is_echo,
+            number=None if concern.number is None else concern.number.value,
+            at_least=concern.number is not None and concern.number.more,
+        )
+
+
+def _last_deaths(figures: Figures) -> dict[object, float]:
+    """Return when the newest dead letter of each job name and error ended."""
+    newest = {ids[0]: group for group, ids in figures.given_up.items()}
+    ends = Job.objects.using(figures.using).filter(pk__in=newest).values_list("pk", "finished_at")
+    return {newest[job_id]: end.timestamp() for job_id, end in ends if end}
+
+
+def _text(concern: Concern, using: str) -> str:
+    """Return a concern's text without its tenant, and with its database if there are several."""
+    text = concern.text
+    if concern.gate:
+        text = text.replace(visible(concern.gate), visible(concern.subject))
+    return _("Database %(database)s: %(text)s") % {"database": using, "text": text} if watched()[1:] else text

@@ -1,0 +1,175 @@
+"""One look: take the turn, judge all databases, deliver the news, and only then note it as told."""
+
+import logging
+from asyncio import CancelledError
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
+from inspect import iscoroutinefunction
+
+from asgiref.sync import async_to_sync
+from django.db import DatabaseError, InterfaceError, connections
+from django.utils.module_loading import import_string
+
+from django_backwave import conf, shards
+from django_backwave.alerts import decide, store
+from django_backwave.alerts.collect import Survey
+from django_backwave.alerts.decide import Findings
+from django_backwave.alerts.digest import digest_of
+from django_backwave.alerts.links import link
+from django_backwave.client import hooks
+from django_backwave.logs import get_logger
+from django_backwave.models import Alert
+from django_backwave.monitoring.reads.metrics import TIME_LIMIT
+from django_backwave.store.database import clock
+from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.errors import is_of_database
+from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.worker.database import leaked_connections
+from django_backwave.worker.database.sessions import own_connection, route_of
+from django_backwave.worker.database.shared_connection import SharedConnection
+from django_backwave.worker.suppress_tracing import own_thread
+
+logger = get_logger("monitoring")
+
+#: Seconds for which the project's function is waited for.
+CALL_TIMEOUT = 120.0
+
+#: Seconds that a statement may take, where the figures' own limit doesn't count.
+STATEMENT = 2 * TIME_LIMIT
+
+#: If nobody has looked for so many seconds, no worker will confirm what a single look finds.
+UNWATCHED_AFTER = 150.0
+
+
+class DigestWaits(Exception):
+    """The project's function has handed a digest to a job that can't run."""
+
+
+def look(*, rest: float = 0.0, after_drain: bool = False, shared: SharedConnection | None = None) -> bool:
+    """Look, unless another process does, or did within ``rest`` seconds. Return False after a failure.
+
+    A caller without ``rest`` may not come back for hours. ``after_drain``: the caller is a worker that has
+    just ended as it should, so it is no news that none is alive. ``shared``: a worker's connection.
+    """
+    try:
+        _within(store.TURN, "alert-look", partial(_look, rest, after_drain, shared))
+    except (Exception, SystemExit, CancelledError) as error:
+        # In an outage each worker comes here each minute, and an ERROR might be mailed.
+        level = logging.WARNING if is_of_database(error) or isinstance(error, DigestWaits) else logging.ERROR
+        line = "action=alert_failed error=%s: the next look tries again"
+        logger.log(level, line, type(error).__name__, exc_info=error)
+        return False
+    return True
+
+
+def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
+    """Call a function in a new thread, which is left behind if it hangs."""
+    ended = Future[BaseException | None]()
+
+    def run() -> None:
+        try:
+            with ExitStack() as stack, shards.in_database(conf.usual_database()):  # in a shard's worker too
+                stack.callback(connections.close_all)
+                function()
+        except BaseException as error:
+            ended.set_result(error)
+        else:
+            ended.set_result(None)
+
+    (thread := own_thread(name, run)).start()
+    thread.join(seconds)
+    if not ended.done():
+        leaked_connections.cut_those_of(thread)  # or each repeated call would keep one more
+        raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
+    if error := ended.result():
+        raise error
+
+
+def _look(rest: float, after_drain: bool, shared: SharedConnection | None) -> None:
+    rows: dict[str, Alert] = {}
+    findings: Findings | None = None
+    try:
+        with _connected(shared):
+            errors = _take_turn(rows, rest, shared)
+            if errors is None:
+                return
+            newest = max(rows.values(), key=lambda row: row.version)
+            now = clock.read(next(iter(rows))).timestamp()
+            survey = Survey(now, after_drain=after_drain)
+            survey.read_databases(errors)
+        is_unwatched = newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER
+        kept = decide.with_current_keys(store.findings_of(newest), survey.current_keys)
+        findings = decide.merged(
+            kept, survey.seen, now, unread=survey.unread, at_once=is_unwatched and not rest
+        )
+        if any(decide.is_due(each, now) for each in findings.values()):
+            findings = decide.told(findings, now, _deliver(findings, now))
+        # It is not sent again, because that job is safe, and each copy would arrive in the end.
+        if queues := decide.waiting_digests(findings):
+            raise DigestWaits(
+                f"ALERT has put a digest into the queue {', '.join(queues)}, whose jobs don't run now. "
+                "Run backwave_status to see why, and let ALERT send without a job."
+            )
+    finally:
+        if rows:
+            with _connected(shared):
+                _end_turn(rows, findings)
+
+
+@contextmanager
+def _connected(shared: SharedConnection | None) -> Iterator[None]:
+    """Hold connections only within the block. The project's function may take long, and may need one."""
+    try:
+        with nullcontext() if shared is None else shared.turn(urgent=True):
+            yield
+    finally:
+        connections.close_all()
+
+
+def _take_turn(
+    rows: dict[str, Alert], rest: float, shared: SharedConnection | None
+) -> dict[str, Exception] | None:
+    """Fill ``rows`` by alias, and return the errors of the other databases; None if another has the turn.
+
+    This thread's connections get time-outs.
+    """
+    errors: dict[str, Exception] = {}
+    for using in watched():
+        try:
+            with unless_silent(using):
+                if shared is None or using != shared.using:
+                    route_of(using)
+                    own_connection(using, lease=2 * STATEMENT)
+                row = store.take(using=using, rest=0.0 if rows else rest)
+        except (DatabaseError, InterfaceError) as error:
+            errors[using] = error
+            continue
+        if row is None:
+            return None
+        rows[using] = row
+    if not rows:
+        raise next(iter(errors.values()))
+    return errors
+
+
+def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
+    version = max(row.version for row in rows.values()) + 1
+    for using, row in rows.items():
+        # Without any copy, the digest is repeated. The turn ends by itself.
+        with suppress(DatabaseError, InterfaceError):
+            if findings is not None:
+                store.keep(row, findings, version=version, using=using)
+            store.release(row, using=using)
+
+
+def _deliver(findings: Findings, now: float) -> list[str]:
+    """Call the project's function, and return the queues of the jobs that it has enqueued."""
+    digest = digest_of(findings, now, overview=link(conf.usual_database()))
+    function = import_string(conf.value("ALERT"))
+    call = async_to_sync(function) if iscoroutinefunction(function) else function
+    used = set[str]()
+    _within(CALL_TIMEOUT, "alert-call", lambda: (hooks.queues_used.set(used), call(digest)))
+    logger.info("action=alert_sent: %s", digest.subject)
+    return sorted(used)

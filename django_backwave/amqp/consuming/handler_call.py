@@ -1,0 +1,82 @@
+"""One call of a message's handler, surrounded and guarded as it would be in the message's job."""
+
+import math
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import NoReturn
+
+from django_backwave import shards
+from django_backwave.amqp.incoming import Message
+from django_backwave.amqp.receivers import Receiver, headers_of
+from django_backwave.client.builtin_jobs import new_job
+from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.hooks import Hook
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.work import Claimed
+from django_backwave.exceptions import NotAtomic
+from django_backwave.worker import clock
+from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.around_hooks import surrounded
+from django_backwave.worker.running.write_guard import writing_only_to
+
+
+def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) -> None:
+    """Call a handler, inside the transaction of its message."""
+    name = receiver.task.job_name
+
+    def within_hooks() -> None:
+        with stray_loops.same_loop(name):  # clear a stray loop before the hooks end: they may query
+            receiver.handle(message, id)
+
+    using = receiver.database
+    with shards.in_database(shards.known(using)), writing_only_to(using, name), stray_loops.same_loop(name):
+        if around:
+            surrounded(around, _context(receiver, message, id), within_hooks)
+        else:
+            receiver.handle(message, id)
+
+
+def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
+    """Return the context of attempt 0: the job that the message would become has no row yet."""
+    job = new_job(receiver.task, message.stored(), headers=encode_json(headers_of(message)))
+    now = datetime.now(UTC)
+    claimed = Claimed(
+        job_id=receiver.received_id(id),
+        name=job.name,
+        queue=job.queue,
+        priority=job.priority,
+        payload=job.payload,
+        attempt=0,
+        unstarted=None,
+        failures=0,
+        max_attempts=job.max_attempts,
+        backoff_base=job.backoff.base,
+        backoff_cap=job.backoff.cap,
+        backoff_jitter=job.backoff.jitter,
+        lease_seconds=None,
+        timeout_seconds=job.timeout_seconds,
+        headers=job.headers,
+        schema=None,
+        logical_key=None,
+        generation=None,
+        latching=None,
+        lane=None,
+        sequence=None,
+        due_at=now,
+        enqueued_at=now,
+        claimed_at=now,
+        unroutable_for=None,
+    )
+    return JobContext(
+        claimed=claimed,
+        task=receiver.task,
+        worker="consumer",
+        switch=StopSwitch(lease_ends=math.inf, clock=clock.monotonic),
+        atomic=_refuse,
+        once=_refuse,
+        using=receiver.database,
+    )
+
+
+def _refuse(*_: str) -> NoReturn:
+    raise NotAtomic("A message's handler is atomic as a whole: remove context.atomic() and context.once().")

@@ -1,0 +1,62 @@
+"""Writes a consumer's row. It has a thread of its own, so that it can report a handler that hangs."""
+
+import math
+import threading
+from collections.abc import Callable
+from typing import NamedTuple
+
+from django.db import DatabaseError, InterfaceError, connections
+
+from django_backwave.amqp.current_link import logger
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.running import heartbeat
+from django_backwave.worker import clock
+
+#: Seconds between two writes, and between two looks for a change that is written at once.
+WRITE_EVERY, LOOK_EVERY = 10.0, 0.2
+
+#: The most seconds by which deleting the row delays the consumer's end.
+AT_THE_END = 2.0
+
+
+class Doing(NamedTuple):
+    """What a consumer says of itself. ``busy_for``: the seconds that a handler has run or been blocked."""
+
+    queues: list[str]
+    busy_for: float | None
+    unacked: int
+
+
+class Presence:
+    """Keeps the row in one database up to date, and deletes it at a stop."""
+
+    def __init__(self, name: str, doing: Callable[[str], Doing], *, using: str) -> None:
+        self._name, self._doing, self._using = name, doing, using
+        self._stopped, self._has_failed = threading.Event(), False
+        self.thread = threading.Thread(target=self._run, name="backwave-presence", daemon=True)
+
+    def stop(self) -> None:
+        """Delete the row, if the database answers soon."""
+        self._stopped.set()
+        self.thread.join(AT_THE_END)
+
+    def _run(self) -> None:
+        queues, written_at = list[str](), -math.inf
+        while not self._stopped.wait(LOOK_EVERY):
+            doing = self._doing(self._using)
+            if doing.queues != queues or clock.monotonic() - written_at >= WRITE_EVERY:
+                queues, written_at = doing.queues, clock.monotonic()
+                self._write(heartbeat.announce_consumer, **doing._asdict())
+        self._write(heartbeat.withdraw_consumer)
+
+    def _write(self, write: Callable[..., None], **values: object) -> None:
+        try:
+            write(self._name, using=self._using, **values)
+            self._has_failed = False
+        except (DatabaseError, InterfaceError) as error:
+            if not self._has_failed:
+                line = "action=consumer_unannounced database=%s error=%s: %s"
+                logger.warning(line, self._using, type(error).__name__, one_line(error))
+            self._has_failed = True
+        finally:
+            connections[self._using].close()  # a pool may have room for the applier's connection only

@@ -1,0 +1,83 @@
+"""The link: the one way from this process to RabbitMQ. A worker sets it, and ``run_jobs()`` replaces it."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from django_backwave import system
+from django_backwave.amqp.broker_settings import configured
+from django_backwave.core.bridge import Outbound
+from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.logs import get_logger
+from django_backwave.store.database import clock
+
+logger = get_logger("rabbitmq")
+
+#: For each message: None if it was confirmed and routed, or else the error.
+type Answers = list[Exception | None]
+
+
+class Link:
+    """The link of a process without a broker. ``rabbit/link.py`` has the real one.
+
+    It counts as away only after a message has needed it: a project may have its own queue ``messages``.
+    """
+
+    def __init__(self, changed: Callable[[], None] = lambda: None) -> None:
+        self._changed = changed
+        self.away_since: float | None = None  # by the monotonic clock
+
+    def open(self, *, wait: float = 0.0) -> None:
+        """Begin to connect, and wait some seconds for the first try."""
+
+    def close(self) -> None:
+        """End the connection."""
+
+    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
+        """Send messages, and wait some seconds for the answers. ``waits`` may end that by raising."""
+        error = BrokerUnavailable("BACKWAVE['RABBITMQ'] is not set in this worker")
+        if self.away_since is None:
+            self._is_away(error)
+        return [error] * len(messages)
+
+    def _is_away(self, error: BaseException) -> None:
+        logger.warning("action=link_away error=%s: messages wait, and other jobs go on", error)
+        self.away_since = self.away_since or clock.monotonic()
+        self._changed()
+
+
+def from_settings(changed: Callable[[], None]) -> Link:
+    """Return a link that calls ``changed`` when RabbitMQ goes away or comes back."""
+    if (broker := configured()) is None:
+        return Link(changed)
+    from django_backwave.amqp.rabbit.link import RabbitLink
+
+    return RabbitLink(broker, changed)
+
+
+_link: Link | None = None
+
+
+def current() -> Link:
+    """Return this process's link."""
+    return _link or Link()
+
+
+@contextmanager
+def in_use(link: Link) -> Iterator[None]:
+    """Make a link the current one, and close it afterwards."""
+    global _link
+    before, _link = _link, link
+    try:
+        yield
+    finally:
+        _link = before
+        link.close()
+
+
+def _forget() -> None:
+    """A forked child has the link but not its thread, and would wait for it in vain."""
+    global _link
+    _link = None
+
+
+system.at_fork(after_in_child=_forget)

@@ -1,0 +1,48 @@
+"""Logs and counts the messages that are left out as copies. One with other content may be no copy at all."""
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+from uuid import UUID
+
+from django_backwave.amqp.current_link import logger
+from django_backwave.amqp.incoming import Message
+from django_backwave.amqp.store import inbox
+from django_backwave.core.bridge import PROPERTIES
+from django_backwave.store import tally
+
+
+class Copy(NamedTuple):
+    """A message that is left out: its id, the row that remembers the first one, and its own digest."""
+
+    id: str
+    row: UUID
+    digest: int
+
+
+def record(queue: str, copies: Sequence[Copy], *, using: str) -> None:
+    """Compare copies with their first messages, count them, and log each."""
+    first = _digests({each.row for each in copies}, using)
+    differs = [first.get(each.row, each.digest) != each.digest for each in copies]
+    tally.add_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
+    for copy, is_different in zip(copies, differs, strict=True):
+        if is_different:
+            logger.warning(
+                "action=copy_differs queue=%s message=%s: it is left out, although its body, type or routing "
+                "key differs from the first message with this id. If it is no copy, give it an id of its own "
+                "and send it again",
+                queue,
+                copy.id,
+            )
+        else:
+            logger.info("action=copy_left_out queue=%s message=%s", queue, copy.id)
+
+
+def _digests(rows: Collection[UUID], using: str) -> dict[UUID, int]:
+    """Return what is known of the first messages, be they applied or still in their jobs."""
+    found = inbox.digests(rows, using=using)
+    for row, job in inbox.jobs_of({*rows} - found.keys(), using=using).items():
+        with suppress(LookupError, TypeError, ValueError, AttributeError):  # it was edited by hand
+            apart = (job.headers or {}).get(PROPERTIES, {})
+            found[row] = Message.from_stored(job.payload["args"][0], apart).digest()
+    return found

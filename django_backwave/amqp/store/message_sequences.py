@@ -1,0 +1,109 @@
+"""Sequences: messages that go out in the order of their commits (G16).
+
+A publish locks the key of the sequence's flush until it commits, and takes its number under that lock.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import nullcontext
+from enum import Enum, auto
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.bounds import ACTOR_LENGTH
+from django_backwave.core.bridge import MESSAGES
+from django_backwave.core.keys import Admission, OnConflict
+from django_backwave.core.work import NewJob
+from django_backwave.models import Action, Outgoing
+from django_backwave.models.readable import is_unreadable
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import has_row_locks, skip_locked, waiting, writing
+from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
+from django_backwave.store.enqueue.unique import keys
+
+
+class Head(Enum):
+    """What became of the first message of a sequence."""
+
+    GONE = auto()  # it was sent, here or by another flush
+    LOCKED = auto()
+    REFUSED = auto()
+
+
+def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str) -> None:
+    """Add a message to a sequence in the caller's transaction, and make sure that a flush follows."""
+    refuse_foreign_transaction(using)
+    with writing(using):
+        [landed] = keys.enqueue([flush], using=using)
+        if landed.admission is Admission.RETURN and first(sequence, using=using) is None:
+            hurry([flush], using=using)  # the existing flush may be waiting to retry a message that is gone
+        Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
+        failpoint("outgoing: row written")
+
+
+def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
+    """Enqueue flushes, except for sequences whose flush is still waiting to start."""
+    for flush in flushes:
+        keys.enqueue([flush], skip_refused=True, using=using)
+
+
+def revive(flushes: Collection[NewJob], *, using: str) -> None:
+    """Do what ``ensure`` does without waiting. Whoever holds a sequence's key enqueues a flush anyway."""
+    for flush in flushes:
+        try:
+            with writing(using):
+                if not keys.held_by_others([flush], using=using):
+                    ensure([flush], using=using)
+        except Exception as error:
+            if not is_unreadable(error):  # one unreadable key must not stop the other sequences
+                raise
+
+
+def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
+    """Do what ``ensure`` does, and make the flushes that exist already due now."""
+    for flush in flushes:
+        intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
+        ensure([flush._replace(intent=intent)], using=using)
+
+
+def first(sequence: str, *, using: str) -> Outgoing | None:
+    """Return the next message of a sequence."""
+    # A range: for an equality PostgreSQL may walk the primary key, past all rows of other sequences.
+    rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
+    if connections[using].vendor == "sqlite":  # where the next sequence's row may be unreadable
+        rows = rows.filter(sequence=sequence)
+    row = rows.first()
+    return row if row is not None and row.sequence == sequence else None
+
+
+def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Head:
+    """Send a message by calling ``confirmed``, and delete its row. If that returns a refusal, store it.
+
+    The row's lock only keeps two flushes from sending the same message. SQLite goes without it, because there
+    it would block all writers.
+    """
+    rows = Outgoing.objects.using(using).filter(pk=row.pk)
+    with writing(using) if has_row_locks(using) else nullcontext():
+        if not skip_locked(rows, using=using).values_list("pk"):
+            return Head.LOCKED if rows.exists() else Head.GONE
+        if refusal := confirmed():
+            rows.update(refusal=refusal)
+            return Head.REFUSED
+        rows._raw_delete(using)
+    return Head.GONE
+
+
+def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
+    """Delete messages unsent, record who did it, and let their sequences go on at once."""
+    rows = Outgoing.objects.using(using).filter(pk__in=numbers)
+    with writing(using):
+        hurry(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
+        # Locked, or a message that a flush is sending now would be recorded as deleted.
+        found = list(waiting(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
+        rows._raw_delete(using)
+        done = {"at": clock.read(using), "actor": actor[:ACTOR_LENGTH], "verb": "delete_message"}
+        Action.objects.using(using).bulk_create(
+            Action(queue=MESSAGES, result="removed", detail=f"{sequence} #{number}", **done)
+            for number, sequence in found
+        )

@@ -1,0 +1,730 @@
+"""The sentences that say why a job does not run. The admin, the commands and the log share them."""
+
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext_lazy
+
+from django_backwave.base.durations import duration
+from django_backwave.base.timestamps import to_utc
+from django_backwave.reasons import Reason
+
+
+def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
+    """Fill in a wording, in the active language. It shows the value ``seconds`` as ``time``."""
+    text, remedy, act, operation = WORDINGS.get(wording) or SUMMARIES[wording]
+    until, seconds = until and to_utc(until), values.get("seconds")
+    shown = {name: _shown(value) for name, value in values.items()}
+    shown["time"] = _("an unknown time") if seconds is None else duration(seconds)
+    shown["until"] = until and f"{until:%Y-%m-%d %H:%M:%S} UTC"
+    code = wording.partition("/")[0]
+    return Reason(
+        code=code,
+        text=text % shown,
+        remedy=remedy % shown,
+        act=act,
+        operation=operation,
+        until=until,
+        values=values,
+    )
+
+
+def for_celery(said: Reason) -> Reason:
+    """Return a reason with the remedy that holds for a Celery task."""
+    return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
+
+
+def for_sqlite(said: Reason) -> Reason:
+    """Return a reason whose advice to add workers says when that does not help."""
+    return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}") if said.code in _ADD_WORKERS else said
+
+
+def for_write_lock(said: Reason) -> Reason:
+    """Return a reason without its advice to start or add workers, which would only wait for the lock."""
+    return replace(said, remedy="") if said.code in _START_WORKERS | _ADD_WORKERS else said
+
+
+def with_pending_cancel(said: Reason) -> Reason:
+    """Return a reason about a job whose worker is gone, with a word on the cancel that waits for it."""
+    return replace(said, text=f"{said.text} {_PENDING_CANCEL}")
+
+
+def visible(text: str) -> str:
+    """Quote a name whose spaces would not be seen, or whose control characters a terminal would obey."""
+    return text if text == text.strip() and text.isprintable() else repr(text)
+
+
+def _shown(value: Any) -> Any:
+    match value:
+        case None:
+            return _("unknown")
+        case list():
+            return ", ".join(map(visible, value))
+        case str():
+            return visible(value)
+    return value
+
+
+class Wording(NamedTuple):
+    """The texts of a cause. ``operation`` names the function of ``operations`` that is its remedy."""
+
+    text: Any
+    remedy: Any = ""
+    act: bool = False
+    operation: str | None = None
+
+
+_REQUEUE = _("Requeue it if the work is still wanted.")
+_RUN_NOW = _("To start it at once, use Run now.")
+_START = _("Start a worker: manage.py backwave_worker")
+_SOONER = _("To start it sooner, add workers or raise its priority.")
+_ONE_WRITER = _("On SQLite, more workers don't help atomic jobs.")
+_PENDING_CANCEL = _("A cancel is pending, so the job ends with its lease and does not start again.")
+_GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
+_DEPLOY = _(
+    "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
+    "action=runner_not_started in the workers' logs."
+)
+_FREE_STRANDED = _(
+    "If several database nodes take writes, use only one: workers free such a job within minutes. "
+    "Otherwise an older release has pruned the parent, or somebody has deleted rows. Use Run now, or "
+    "cancel."
+)
+
+#: The codes whose remedy is to add workers, and those whose remedy is to start one or see to it.
+_ADD_WORKERS = {"slots-busy", "behind", "late"}
+_START_WORKERS = {
+    *("no-worker", "queue-unserved", "lease-lapsed", "after-untold"),
+    *("schedule-unserved", "schedule-late"),
+}
+
+_CELERY_REMEDIES = {
+    "no-row": _(
+        "A Celery task has no job if it is a duplicate by its key. A later step of a chain, a link or a "
+        "chord's body gets one only when the tasks before it have succeeded. Otherwise it was pruned, its "
+        "transaction was rolled back or is still open, or it is in another database or broker."
+    ),
+    "name-unknown": _(
+        "Deploy the code that defines it, or keep a task with the former name=. Also look for "
+        "action=runner_not_started in the workers' logs."
+    ),
+}
+
+#: By code. A suffix after "/" marks another wording of the same code.
+WORDINGS = {
+    # No usable row.
+    "no-row": Wording(_("The database %(database)s has no job with this id."), _GONE, act=True),
+    "no-row/dated": Wording(
+        _("The database %(database)s has no job with this id, which was made %(time)s ago."), _GONE, act=True
+    ),
+    "no-row/key": Wording(
+        _("The database %(database)s has no job with this id, because its key was taken."),
+        _("See the job %(job)s."),
+    ),
+    "on-its-way": Wording(
+        _("It is in the outbox of the database %(database)s. What follows is about its delivery from there.")
+    ),
+    "operated": Wording(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
+    "operated/anonymous": Wording(_("Somebody acted on it %(time)s ago: %(result)s.")),
+    "unreadable": Wording(
+        _("Its row holds a value that does not fit its column."),
+        _("Correct the row in the database."),
+        act=True,
+    ),
+    "no-answer": Wording(
+        _("The database did not answer within %(time)s, so reasons may be missing."),
+        _("Look for a migration or another transaction that locks the tables, then ask again."),
+        act=True,
+    ),
+    # Ended.
+    "succeeded": Wording(_("It succeeded %(time)s ago.")),
+    "cancelled": Wording(
+        _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
+    ),
+    "cancelled/superseded": Wording(
+        _("It was cancelled %(time)s ago instead of tried again, because a newer job of its key replaced it.")
+    ),
+    "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
+    "discarded": Wording(
+        _("It was a dead letter, and was discarded %(time)s ago; by whom is not recorded."),
+        _("Requeue it only if the work was not done in another way."),
+        operation="requeue",
+    ),
+    "discarded/by": Wording(
+        _("It was a dead letter, and was discarded %(time)s ago by %(actor)s."),
+        _("Requeue it only if the work was not done in another way."),
+        operation="requeue",
+    ),
+    "expired": Wording(
+        _("It expired %(time)s ago while waiting to start, and was cancelled."),
+        _REQUEUE,
+        act=True,
+        operation="requeue",
+    ),
+    "barrier": Wording(
+        _("This row is not a job: it only stops a resolved enqueue from arriving late."),
+        _("Enqueue the work again if it is still wanted."),
+    ),
+    "given-up": Wording(
+        _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("Fix the cause, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "given-up/kept": Wording(
+        _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("Fix the cause, then requeue it. It may be pruned after %(until)s."),
+        act=True,
+        operation="requeue",
+    ),
+    "given-up/shutdown": Wording(
+        _("It was dead-lettered %(time)s ago, because its worker shut down during its last attempt."),
+        _("Requeue it if it may run again. Under --processes, workers put such a job back by themselves."),
+        act=True,
+        operation="requeue",
+    ),
+    "set-aside": Wording(
+        _("It was quarantined %(time)s ago, because no worker could run it."),
+        _("Deploy code that accepts its name, schema and arguments, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "set-aside/step": Wording(
+        _("It was quarantined %(time)s ago, because it has recorded a step that the workers' code lacks."),
+        _("Its cause names the step. Put that back into steps=, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "set-aside/unreadable": Wording(
+        _("It was quarantined %(time)s ago, because its row could not be read."),
+        _("Check the replaced values that its cause lists, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "key-busy": Wording(
+        _("It cannot be requeued while the job %(job)s, which has the same key, is unfinished."),
+        _("Wait for that job, or cancel it."),
+    ),
+    "key-newer": Wording(
+        _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
+        _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
+    ),
+    "key-newer/superseded": Wording(
+        _("The job %(job)s (%(state)s) of its key has taken its place, so it can't be requeued."),
+        _("Once that job has succeeded, discard this one as done, so that the jobs after it run."),
+    ),
+    # Running.
+    "lease-lapsed": Wording(
+        _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")
+    ),
+    "lease-lapsed/alone": Wording(
+        _("The lease of its worker %(worker)s ran out %(time)s ago, and no worker is alive to take over."),
+        _START,
+        act=True,
+    ),
+    "worker-silent": Wording(
+        _("Its worker %(worker)s was last seen %(time)s ago, and its lease lasts until %(until)s.")
+    ),
+    "worker-silent/gone": Wording(
+        _("Its worker %(worker)s has exited or never reported. Its lease lasts until %(until)s.")
+    ),
+    "stopping": Wording(
+        _("It was asked to stop %(time)s ago, and is still running."),
+        _("If its handler ignores the request, stop the worker %(worker)s."),
+    ),
+    "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
+    "runner-starting": Wording(
+        _("The worker %(worker)s has claimed it, and waits for its runner to start."),
+        _("If the runner hangs, the worker kills it within two minutes, and hands the job back."),
+    ),
+    "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
+    "no-progress": Wording(
+        _(
+            "The job %(job)s (%(name)s) has no time-out, and has run on %(worker)s for %(time)s without "
+            "progress."
+        ),
+        _(
+            "If it hangs, restart that worker. Give such jobs a timeout, or let their handler call "
+            "context.progress()."
+        ),
+        act=True,
+    ),
+    # After other jobs.
+    "after": Wording(
+        ngettext_lazy(
+            "It comes after %(name)s, which is %(state)s.",
+            "It comes after %(count)s jobs that have not ended. The first is %(name)s, which is %(state)s.",
+            "count",
+        ),
+        _("See the job %(job)s."),
+    ),
+    "behind-key": Wording(
+        _("A job of %(name)s has waited for %(time)s for the job %(job)s, an older one with the same key."),
+        _("Look at the older job, and restart its worker if it hangs. More workers won't help."),
+        act=True,
+    ),
+    "after-dead": Wording(
+        ngettext_lazy(
+            "It comes after %(name)s, which is %(state)s.",
+            "It comes after %(count)s jobs that have failed. The first is %(name)s, which is %(state)s.",
+            "count",
+        ),
+        _("See the job %(job)s: if you requeue it, this one follows. Otherwise use Run now, or cancel."),
+        act=True,
+        operation="requeue_parent",
+    ),
+    "after/sequence": Wording(
+        _("It waits in its sequence. The first job there is %(name)s, which is %(state)s."),
+        _("See the job %(job)s."),
+    ),
+    "behind-sequence": Wording(
+        _("A job of %(name)s has waited for %(time)s in its sequence, whose first job is now %(job)s."),
+        _("Check whether that job hangs or keeps failing, or the backlog is long. More workers won't help."),
+        act=True,
+    ),
+    "after-dead/sequence": Wording(
+        _("Its sequence is held up by %(name)s, which is %(state)s."),
+        _("Requeue or discard the job %(job)s, and the others follow by themselves."),
+        act=True,
+        operation="requeue_parent",
+    ),
+    "after-dead/far": Wording(
+        _("The jobs before it are held up by %(name)s, which is %(state)s."),
+        _("Requeue the job %(job)s, and the others follow by themselves."),
+        act=True,
+        operation="requeue_parent",
+    ),
+    "after-dead/superseded": Wording(
+        _("It is held up by %(name)s, which is %(state)s. A newer job of its key has taken its place."),
+        _("Once the newer job has succeeded, discard the job %(job)s as done, and this one follows."),
+        act=True,
+    ),
+    "after-dead/discarded": Wording(
+        _("It comes after %(name)s, the job %(job)s, which was discarded."),
+        _("To start without it, use Run now. Otherwise cancel this job."),
+        act=True,
+    ),
+    "after-dead/far/discarded": Wording(
+        _("The jobs before it are held up by %(name)s, which was discarded."),
+        _("Use Run now on the jobs that wait for the job %(job)s, or cancel them."),
+        act=True,
+    ),
+    "after-lost/far": Wording(
+        _("The jobs before it are held up by the job %(job)s, which is gone."),
+        _("Use Run now on the job %(child)s, or cancel it."),
+        act=True,
+    ),
+    "after-lost": Wording(
+        _("It comes after the job %(job)s, which is gone."), _("Use Run now, or cancel it."), act=True
+    ),
+    "after-untold": Wording(
+        _("The jobs before it have ended, and a worker should act on that within seconds.")
+    ),
+    "after-untold/stranded": Wording(
+        _("The jobs before it have ended, but it was not freed. A worker should do that within minutes."),
+        _("Check that only one database node takes writes."),
+        act=True,
+    ),
+    "after-untold/late": Wording(
+        _("A job before it ended %(time)s ago, and no worker has acted on that."),
+        _("Start a worker of this release, and look for a transaction that locks this job."),
+        act=True,
+    ),
+    "after-cancelled/gone": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which is gone."),
+        _("Enqueue the work anew if it is still wanted."),
+    ),
+    "after-cancelled/discarded": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which was discarded."),
+        _("To run it without that job, requeue it and then use Run now."),
+        operation="requeue",
+    ),
+    "after-cancelled": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),
+        _("If the work is still wanted, requeue that job, and this one unless it comes back with it."),
+        operation="requeue",
+    ),
+    # Under a limit.
+    "old-workers": Wording(
+        _("Only workers of an older release could take it, and those start no jobs under a limit."),
+        _("Finish the deploy."),
+        act=True,
+    ),
+    "limit-unknown": Wording(
+        _("No worker has declared the limit %(limit)s."),
+        _("Start a worker whose code declares it. If no code has it any more, call set_limit()."),
+        act=True,
+    ),
+    "limit-stopped": Wording(
+        _("An operator has set the limit %(limit)s to none at once."),
+        _("Change it on the page Limits."),
+        act=True,
+    ),
+    "limit-closed": Wording(
+        _("The limit %(limit)s is closed until %(until)s, because a handler was told to slow down."),
+        _("If the other side is ready, open it on the page Limits."),
+    ),
+    "limit-closed/pace": Wording(_("The pace of the limit %(limit)s allows the next start in %(time)s.")),
+    "limit-full": Wording(
+        _("The limit %(limit)s is full: %(count)s running, the longest for %(time)s."),
+        _("See the job %(job)s, or allow more at once."),
+    ),
+    "limit-full/behind": Wording(
+        _("The queue %(queue)s is behind its limit %(limit)s, which is full: a job has waited for %(time)s."),
+        _("Look at the jobs that hold its places, or allow more at once. More workers won't help."),
+        act=True,
+    ),
+    "limit-turn": Wording(
+        ngettext_lazy(
+            "%(count)s job of the lane %(lane)s comes first, and lanes take turns.",
+            "%(count)s jobs of the lane %(lane)s come first, and lanes take turns.",
+            "count",
+        )
+    ),
+    "limit-turn/many": Wording(
+        _("At least %(count)s jobs of the lane %(lane)s come first, and lanes take turns.")
+    ),
+    "limit-turn/first": Wording(
+        _("It is the next job of the lane %(lane)s, and needs its turn and a free slot.")
+    ),
+    # Not started.
+    "waiting": Wording(
+        _("It waits for something that this release does not know."),
+        _("Ask with the release that enqueued it."),
+        act=True,
+    ),
+    "expiring": Wording(
+        _("It expired %(time)s ago, so the next sweep cancels it."),
+        _("Requeue it after that if the work is still wanted."),
+        act=True,
+    ),
+    "due-too-late": Wording(
+        _("It is due in %(time)s, but expires before that, at %(until)s."),
+        _RUN_NOW,
+        act=True,
+        operation="run_now",
+    ),
+    "later": Wording(_("It is due in %(time)s."), _RUN_NOW, operation="run_now"),
+    "retry": Wording(
+        _("Failure %(failures)s of %(most)s was %(error)s, and the next attempt is due in %(time)s."),
+        _RUN_NOW,
+        operation="run_now",
+    ),
+    "retry/celery": Wording(
+        _("Its last attempt ended with %(error)s, and the next is due in %(time)s."),
+        _RUN_NOW,
+        operation="run_now",
+    ),
+    "snoozed": Wording(
+        _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
+    ),
+    "sleeping": Wording(
+        _("It sleeps in the step “%(step)s” for another %(time)s."),
+        _("To end the sleep, use Run now."),
+        operation="run_now",
+    ),
+    "receiving": Wording(
+        _("It waits for the event “%(event)s”, for another %(time)s at most."),
+        _("It goes on when that event is sent, or when the time is up."),
+    ),
+    "queue-paused": Wording(
+        _("The queue %(queue)s has been paused for %(time)s."),
+        _("Resume the queue."),
+        act=True,
+        operation="resume",
+    ),
+    "queue-paused/by": Wording(
+        _("The queue %(queue)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the queue."),
+        act=True,
+        operation="resume",
+    ),
+    "name-paused": Wording(
+        _("The job name %(name)s has been paused for %(time)s."),
+        _("Resume the job name."),
+        act=True,
+        operation="resume",
+    ),
+    "name-paused/by": Wording(
+        _("The job name %(name)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the job name."),
+        act=True,
+        operation="resume",
+    ),
+    "database-locked": Wording(
+        _("A transaction holds SQLite's write lock, which keeps all workers out."),
+        _(
+            "See to it first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
+            "long atomic job, end it: a frozen worker with kill -9, or a shell's transaction. The other "
+            "workers only seem dead, and go on by themselves."
+        ),
+        act=True,
+    ),
+    "database-locked/brief": Wording(
+        _("A transaction has held SQLite's write lock for at least %(time)s, and workers wait for it."),
+        _("An atomic job does that while it runs. If nothing moves, ask again in 30 seconds."),
+    ),
+    "no-worker": Wording(_("No worker is alive."), _START, act=True),
+    "queue-unserved": Wording(
+        _("No live worker serves the queue %(queue)s."),
+        _("Start a worker with --queue for it, or one that serves all queues."),
+        act=True,
+    ),
+    "name-unknown": Wording(_("No live worker knows the job name %(name)s."), _DEPLOY, act=True),
+    "name-unknown/here": Wording(
+        _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
+    ),
+    "handed-back": Wording(
+        _("It has been due for %(time)s, but workers hand it back because the database is full or busy."),
+        _("Read its cause, and look for action=too_few_connections or atomic_put_off in the workers' logs."),
+        act=True,
+    ),
+    "no-route": Wording(
+        _(
+            "Workers have handed it back for %(time)s, because its name, schema or arguments did not fit, or "
+            "because it got no runner."
+        ),
+        _(
+            "Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined. "
+            "After the deploy it runs at its next attempt, or at once with Run now."
+        ),
+        act=True,
+    ),
+    "no-route/runner": Wording(
+        _("Workers have handed it back for %(time)s, because it got no runner."),
+        _("Read its cause, and look for action=runner_not_started in the workers' logs."),
+        act=True,
+    ),
+    "no-route/step": Wording(
+        _("Workers have held it back for %(time)s, because it has recorded a step that their code lacks."),
+        _("Its cause names the step. Put that back into steps= before %(until)s, or it is quarantined."),
+        act=True,
+    ),
+    "link-away": Wording(
+        _("No worker has reached RabbitMQ for %(time)s. Messages wait until it is back."),
+        _("Look for action=link_away in the workers' logs, and see to RabbitMQ or BACKWAVE['RABBITMQ']."),
+        act=True,
+    ),
+    "sequence-stuck": Wording(
+        _("The first message of the sequence %(sequence)s has waited for %(time)s: %(error)s."),
+        _("Fix the cause, or delete that message on the page Messages in sequences."),
+        act=True,
+    ),
+    "spent": Wording(
+        _("It has used up its attempt numbers, and can never run again."),
+        _("Enqueue the work again."),
+        act=True,
+    ),
+    "locked": Wording(_("Another transaction has locked its row."), _("End that transaction."), act=True),
+    "locked/by": Wording(
+        _("A transaction that began %(time)s ago has locked its row: connection %(pid)s (%(application)s)."),
+        _("End that transaction."),
+        act=True,
+    ),
+    "slots-busy": Wording(
+        _("Every slot of the workers that could take it is busy (%(slots)s in all)."),
+        _("To start it sooner, add workers."),
+    ),
+    "slots-busy/by": Wording(
+        _(
+            "Every slot of the workers that could take it is busy (%(slots)s in all). The job %(job)s "
+            "(%(name)s) has run longest, for %(time)s."
+        ),
+        _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
+    ),
+    "slots-busy/stalled": Wording(
+        _(
+            "Every slot of the workers that could take it is busy (%(slots)s in all). Of the jobs that show "
+            "no progress, the job %(job)s (%(name)s) has run longest, for %(time)s."
+        ),
+        _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
+    ),
+    "strict-order": Wording(
+        _("Its workers run with --strict, and take the jobs of the queue %(queue)s first."),
+        _("To start it sooner, add a worker that serves its queue first."),
+    ),
+    "slot-kept": Wording(
+        _(
+            "The code of the job %(job)s (%(name)s) has kept a slot of the worker %(worker)s for %(time)s "
+            "since its attempt ended."
+        ),
+        _(
+            "If it hangs, restart that worker. Move slow work after a commit into a job of its own, or set "
+            "process=True and a timeout."
+        ),
+        act=True,
+    ),
+    "behind": Wording(
+        ngettext_lazy(
+            "%(count)s due job of its queue comes first.",
+            "%(count)s due jobs of its queue come first.",
+            "count",
+        ),
+        _SOONER,
+    ),
+    "behind/many": Wording(
+        ngettext_lazy(
+            "At least %(count)s due job of its queue comes first.",
+            "At least %(count)s due jobs of its queue come first.",
+            "count",
+        ),
+        _SOONER,
+    ),
+    "any-moment": Wording(_("Nothing holds it, so a worker should take it within seconds.")),
+    "not-known": Wording(
+        _("The rows show nothing that holds it, and it has been due for %(time)s."),
+        _(
+            "Ask again shortly. If nothing changes, look for action=database_trouble or runner_not_started "
+            "in the logs of %(workers)s."
+        ),
+        act=True,
+    ),
+    "late": Wording(
+        _("The queue %(queue)s is late: a job has been due for %(time)s."),
+        _("Start more workers, unless something else holds that job."),
+        act=True,
+    ),
+    "unsent": Wording(
+        _("A message to RabbitMQ has been unsent for %(time)s."),
+        _("See to RabbitMQ, and to the workers of the queue messages."),
+        act=True,
+    ),
+    "undelivered": Wording(
+        _("A job in the outbox has been undelivered for %(time)s."),
+        _("Look for action=delivery_put_off in the logs of its workers, which need the jobs' database."),
+        act=True,
+    ),
+    # Schedules.
+    "no-schedule": Wording(
+        _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
+        _("Check the name with manage.py backwave_status."),
+        act=True,
+    ),
+    "no-schedule/shards": Wording(
+        _("The database %(database)s has no schedule named %(name)s, and no other shard was searched."),
+        _("Find it with manage.py backwave_status --shard all, and ask again with --database for its shard."),
+        act=True,
+    ),
+    "schedule-paused": Wording(
+        _("The schedule %(name)s has been paused for %(time)s."), _("Resume the schedule."), act=True
+    ),
+    "schedule-paused/by": Wording(
+        _("The schedule %(name)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the schedule."),
+        act=True,
+    ),
+    "schedule-unserved": Wording(
+        _("No live worker declares the schedule %(name)s."),
+        _("Start a worker whose code declares it, without --drain. If it is no longer wanted, delete it."),
+        act=True,
+    ),
+    "schedule-unserved/stored": Wording(
+        _("No live worker that runs schedules knows %(job_name)s, the job of the schedule %(name)s."),
+        _DEPLOY,
+        act=True,
+    ),
+    "schedule-failing": Wording(
+        _("The enqueue of the schedule %(name)s has been failing for %(time)s: %(error)s."),
+        _("Look for action=schedule_failed in the workers' logs, and fix the cause."),
+        act=True,
+    ),
+    "schedule-late": Wording(
+        _("The schedule %(name)s was due %(time)s ago, and no worker has dealt with it."),
+        _(
+            "If workers run, look for action=schedules_unavailable in their logs, and for an open "
+            "transaction that holds the schedule or its key."
+        ),
+        act=True,
+    ),
+    "schedule-disputed": Wording(
+        _("Workers disagree about the schedule %(name)s. All follow %(rule)s, but some declare %(others)s."),
+        _("Give it the same time on every host. To spread times, write H instead of drawing a number."),
+        act=True,
+    ),
+    "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),
+    "schedule-blocked/long": Wording(
+        _("The schedule %(name)s has skipped its times for %(time)s, because its job %(job)s is unfinished."),
+        _("See to that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
+        act=True,
+    ),
+    "schedule-given-up": Wording(_("Its last job, %(job)s, is a dead letter.")),
+    "schedule-blocked/key": Wording(
+        _("Its last occurrence made no job, because the job %(job)s had the key.")
+    ),
+    "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
+}
+
+#: The sentences of monitoring and the admin that ``why()`` never returns.
+SUMMARIES = {
+    "stranded": Wording(
+        ngettext_lazy(
+            "%(count)s job waits for nothing, or for a job that is gone: %(job)s.",
+            "%(count)s jobs wait for nothing, or for a job that is gone. The first is %(job)s.",
+            "count",
+        ),
+        _FREE_STRANDED,
+    ),
+    "stranded/many": Wording(
+        ngettext_lazy(
+            "At least %(count)s job waits for nothing, or for a job that is gone: %(job)s.",
+            "At least %(count)s jobs wait for nothing, or for a job that is gone. One is %(job)s.",
+            "count",
+        ),
+        _FREE_STRANDED,
+    ),
+    "untold": Wording(
+        _("The job %(job)s still waits for one that ended %(time)s ago."),
+        WORDINGS["after-untold/late"].remedy,
+    ),
+    "unroutable": Wording(
+        _("Workers of the queue %(queue)s keep handing back the job %(job)s of %(name)s, due for %(time)s."),
+        _(
+            "Its cause says why. Deploy code that accepts its name, schema, arguments and steps, or let its "
+            "runner start. Otherwise cancel it. It is quarantined in the end, unless its runner does not "
+            "start."
+        ),
+    ),
+    "lapsed": Wording(
+        _("The lease of the job %(job)s ran out %(time)s ago, and no worker has swept it."),
+        _("Start a worker: any worker sweeps the leases of all queues. Look for a lock on the job's row."),
+    ),
+    "silent": Wording(
+        ngettext_lazy(
+            "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s lease.",
+            "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s leases.",
+            "count",
+        )
+    ),
+    "hidden": Wording(_("It depends on a job that you may not see.")),
+    "buried": Wording(
+        _("The queue %(queue)s has at least %(count)s due jobs of paused names."),
+        _("Resume those names, or cancel their jobs."),
+    ),
+    "no-consumer": Wording(
+        _("No live consumer is subscribed to the broker queue %(queue)s."),
+        _("Start manage.py backwave_consume. If it runs, look for action=broker_away in its log."),
+    ),
+    "consumer-busy": Wording(
+        _("The consumer %(consumer)s has been stuck on a message for %(time)s, and others wait for it."),
+        _(
+            "If its log has action=consumer_blocked, end the database session that blocks it. Otherwise "
+            "restart the consumer, and give @on_message a timeout."
+        ),
+    ),
+    "consumer-unacked": Wording(
+        ngettext_lazy(
+            "The consumer %(consumer)s holds %(count)s message that it can neither apply nor store.",
+            "The consumer %(consumer)s holds %(count)s messages that it can neither apply nor store.",
+            "count",
+        ),
+        _("Look for action=message_left in its log. Remove the cause, and restart it."),
+    ),
+}
+
+
+def listed(names: list[str], most: int = 3) -> str:
+    """Join the first few names, and count the rest."""
+    shown = ", ".join(names[:most])
+    return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown

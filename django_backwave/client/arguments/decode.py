@@ -1,0 +1,107 @@
+"""Rebuilds the values for which tags stand. A row is input: nothing in it is trusted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from django_backwave.client.arguments import model_references, objects, scalars
+from django_backwave.client.arguments.declared_classes import classes_named
+from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
+from django_backwave.client.payload import shown
+from django_backwave.exceptions import InvalidArguments
+
+if TYPE_CHECKING:
+    from django.db.models import Model
+
+    from django_backwave.client.jobs import BackWaveTask
+
+_COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
+
+
+def rebuilt(task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] = Reference.unread) -> Call:
+    """Return a call with values in place of its tags, without a query. Raises InvalidArguments."""
+    if not call.typed:
+        return call
+    reader = Reader(task, row_for)
+    return Call(reader.value(call.args), reader.value(call.kwargs))
+
+
+def rows_in(task: BackWaveTask, call: Call) -> list[Model]:
+    """Return the instances in a call, without a query. Raises InvalidArguments."""
+    return [each.unread() for each in Arguments(task, call).references]
+
+
+class Arguments:
+    """The arguments of an attempt. They are checked at once, and their rows are read later."""
+
+    def __init__(self, task: BackWaveTask, call: Call) -> None:
+        """Raise InvalidArguments if this code can't rebuild the call."""
+        self._task, self._call = task, call
+        self.may_be_gone: Callable[[Reference], bool] = lambda _: False  # a step may have deleted a row
+        self.references: dict[Reference, None] = {}  # a set with an order
+        self.unread = rebuilt(task, call, self._note)
+
+    def _note(self, reference: Reference) -> Any:
+        self.references[reference] = None
+        return reference.unread()
+
+    def read(self) -> Call:
+        """Return the call with its rows as they are now. Raises RowGone."""
+        found = model_references.fetch(self.references, may_be_gone=self.may_be_gone)
+        return rebuilt(self._task, self._call, found.__getitem__)
+
+
+class Reader:
+    """Turns JSON with tags into values. ``row_for`` returns the instance for a reference."""
+
+    def __init__(self, task: BackWaveTask, row_for: Callable[[Reference], Any]) -> None:
+        self._task, self._row_for = task, row_for
+
+    def value(self, stored: Any) -> Any:
+        """Return a stored value without its tags. Raises InvalidArguments."""
+        kind = type(stored)
+        if kind is list:
+            return [self.value(each) for each in stored]
+        if kind is dict:
+            return {key: self.value(each) for key, each in stored.items()}
+        if kind is Reference:
+            return self._row_for(stored)
+        if kind is not Tagged:
+            return stored
+        try:
+            return self._tagged(stored)
+        except InvalidArguments:
+            raise
+        except Exception as error:  # defaults and hashes are the project's code
+            tag = shown(next(iter(stored), ""))
+            raise InvalidArguments(f"The value with the tag {tag} cannot be rebuilt: {error}") from error
+
+    def _tagged(self, stored: Tagged) -> Any:
+        if len(stored) != 1:
+            raise ValueError("it has other keys beside the tag")
+        [(tag, content)] = stored.items()
+        if tag in scalars.BY_TAG:
+            return scalars.BY_TAG[tag].read(content)
+        match content:
+            case list() if tag in _COLLECTIONS:
+                return _COLLECTIONS[tag](self.value(content))
+            case [str(), _] | [str(), _, str()] if tag == ROW:
+                return self._row_for(Reference.read(*self.value(content)))
+            case [str(name), str(member)] if tag == ENUM:
+                return objects.member_of(self._class(name, is_enum=True), member)
+            case [str(name), fields, *more] if tag == OBJECT and type(fields) is dict:
+                return objects.built(self._class(name, is_enum=False), self.value(fields), *self.value(more))
+        raise ValueError("this version knows no such tag, or its content is damaged")
+
+    def _class(self, name: str, *, is_enum: bool) -> Any:
+        found = classes_named(self._task, name)
+        if len(found) != 1:
+            how_many = "several classes" if found else "no class"
+            raise LookupError(f"{self._task.module_path} declares {how_many} named {shown(name)}")
+        [kind] = found
+        if issubclass(kind, Enum) is not is_enum:
+            raise TypeError(f"{name} is another kind of class than the stored one")
+        return kind

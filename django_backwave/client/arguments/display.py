@@ -1,0 +1,70 @@
+"""Spells stored arguments for people. It reads no row and needs no class, so it works for any job."""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Tagged
+
+#: A list, dict or object that is longer than this gets a line for each item.
+WIDTH = 80
+
+
+def call_text(function: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return a call: on one line if it is short, and else with each argument on its own lines."""
+    named = (f"{name}={value_text(value, wrap=True)}" for name, value in kwargs.items())
+    return _enclosed(f"{function}(", [*(value_text(value, wrap=True) for value in args), *named], ")", True)
+
+
+def value_text(value: Any, *, wrap: bool = False) -> str:
+    """Return JSON with its tags spelled out: ``[date(2026-03-01), shop.Order(pk=7)]``."""
+    if type(value) is Tagged and len(value) == 1 and (text := _tag_text(value, wrap)):
+        return text
+    if isinstance(value, list):
+        return _enclosed("[", [value_text(each, wrap=wrap) for each in value], "]", wrap)
+    if isinstance(value, dict):
+        items = [f"{value_text(key)}: {value_text(each, wrap=wrap)}" for key, each in value.items()]
+        return _enclosed("{", items, "}", wrap)
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _tag_text(value: Tagged, wrap: bool) -> str | None:
+    """Return None for a damaged or unknown tag."""
+    [(tag, content)] = value.items()
+    match content:
+        case [str(label), pk, *alias] if tag == ROW:
+            using = "".join(f", using={value_text(each)}" for each in alias)
+            return f"{label}(pk={value_text(pk)}{using})"
+        case [str(name), str(member)] if tag == ENUM:
+            return f"{name}.{member}" if member else f"{name}(0)"
+        case [str(name), dict(fields), *more] if tag == OBJECT:
+            extra = more[-1] if more and type(more[-1]) is dict else {}  # of a pydantic model
+            items = [
+                f"{key}={value_text(each, wrap=wrap)}" for key, each in (*fields.items(), *extra.items())
+            ]
+            return _enclosed(f"{name}(", items, ")", wrap)
+        case list() if tag in COLLECTIONS.values():
+            return _enclosed(f"{tag[1:]}(", [value_text(each, wrap=wrap) for each in content], ")", wrap)
+    return _scalar_text(tag, content)
+
+
+def _scalar_text(tag: str, content: Any) -> str | None:
+    match tag, content:
+        case "$uuid" | "$date" | "$datetime" | "$time" | "$decimal", str():
+            return f"{tag[1:]}({content})"
+        case "$datetime" | "$time", [str(text), str() | None as zone, int(fold)]:
+            return f"{tag[1:]}({text}{f' {zone}' if zone else ''}{', fold=1' if fold else ''})"
+        case "$timedelta", [int(), int(), int()]:
+            units = zip(("days", "seconds", "microseconds"), content, strict=True)
+            return f"timedelta({', '.join(f'{unit}={count}' for unit, count in units if count) or 0})"
+        case "$bytes", str():
+            return f"bytes(base64 {content})"
+    return None
+
+
+def _enclosed(opening: str, items: list[str], closing: str, wrap: bool) -> str:
+    line = f"{opening}{', '.join(items)}{closing}"
+    if not wrap or len(line) <= WIDTH:
+        return line
+    indented = ",\n".join(items).replace("\n", "\n  ")
+    return f"{opening}\n  {indented}\n{closing}"

@@ -1,0 +1,243 @@
+"""Turns a call into the text of a payload, or refuses it before any SQL.
+
+What Django's tasks take as JSON is stored as they store it, unless the job's ``types`` names its class. Any
+other value, and everything inside it, is stored exactly or refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.db.models import Manager, Model, QuerySet
+from django.utils.functional import Promise
+
+from django_backwave import conf
+from django_backwave.client import payload
+from django_backwave.client.arguments import objects
+from django_backwave.client.arguments.declared_classes import classes_named, kept_in_arguments
+from django_backwave.client.arguments.model_references import Reference
+from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
+from django_backwave.client.payload import shown
+from django_backwave.core.jsontext import encode_json
+from django_backwave.exceptions import InvalidArguments, InvalidJob
+
+if TYPE_CHECKING:
+    from django_backwave.client.jobs import BackWaveTask
+
+_REMEDY = (
+    "Jobs take JSON, UUIDs, dates, times, timedeltas, Decimals, saved model instances, and the enums, "
+    "dataclasses and pydantic models that they declare. Pass a set as a list."
+)
+_JSON_REMEDY = (
+    "A plain @task takes JSON: None, booleans, numbers, strings, lists, dicts with string keys. "
+    "Pass a model instance's primary key, a date's isoformat(), a timedelta's total_seconds(), "
+    "str() of a Decimal, a UUID or a lazy string; or define the function with @job."
+)
+
+#: A few lists that share their items can stand for more values than any memory holds. So the writer counts
+#: ``_VALUE`` for each value and 1 for each character, and gives up at ``_ROOM`` times MAX_PAYLOAD. A value
+#: takes a byte at least, so no call that fits gets there.
+_VALUE, _ROOM = 8, 10
+
+_SIMPLE = frozenset({str, int, float, bool, type(None)})
+
+
+class Encoded(NamedTuple):
+    """A call as it is stored. ``had_tags``: the caller gave tags, as in a result's ``args``."""
+
+    text: str
+    call: Call
+    had_tags: bool
+
+
+def encode_call(
+    task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any], *, most: int | None = None
+) -> Encoded:
+    """Return the payload of a call.
+
+    ``most``: the bytes that it may have, as far as the caller has read the setting already.
+
+    Raises InvalidArguments for a value that can't be stored, and InvalidJob above ``MAX_PAYLOAD`` bytes.
+    """
+    most = conf.size("MAX_PAYLOAD") if most is None else most
+    writer = Writer(task, most)
+    by_position = [writer.argument(at, value) for at, value in enumerate(args)]
+    by_name = {writer.argument(None, name): writer.argument(name, value) for name, value in kwargs.items()}
+    call = Call(by_position, by_name, writer.typed)
+    text = payload.text_of(
+        call.stored(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
+    )
+    return Encoded(text, call, writer.had_tags)
+
+
+class TooLarge(Exception):
+    """The call can't fit, whatever the rest of it is."""
+
+
+class Writer:
+    """Turns values into JSON with tags. ``typed``: it has written a tag."""
+
+    __slots__ = ("_kept", "_left", "_most", "_task", "had_tags", "typed")
+
+    def __init__(self, task: BackWaveTask, most: int) -> None:
+        self._task, self._most, self._left = task, most, most * _ROOM
+        self._kept = task.types and kept_in_arguments(task)
+        self.typed = self.had_tags = False
+
+    def value(self, value: Any) -> Any:
+        """Return any value as JSON with tags. Raises TypeError, ValueError, OverflowError or TooLarge."""
+        return self._loose(value, 0)
+
+    def argument(self, place: int | str | None, value: Any) -> Any:
+        """Return an argument as JSON with tags. ``place`` is its position or name, None for a name itself."""
+        try:
+            return self._key(value) if place is None else self._loose(value, 0)
+        except (TooLarge, OverflowError):  # len() of a huge range overflows
+            raise InvalidJob(
+                f"The payload of {self._task.module_path} is far more than {self._most:,} bytes of JSON. "
+                "Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
+            ) from None
+        except (TypeError, ValueError) as error:
+            label = f"args[{place}]" if isinstance(place, int) else f"kwargs[{shown(place)}]"
+            label = "an argument's name" if place is None else label
+            remedy = _JSON_REMEDY if self._task.json_only else _REMEDY
+            raise InvalidArguments(f"{error} in {label} of {self._task.module_path}. {remedy}") from None
+
+    def _loose(self, value: Any, depth: int) -> Any:
+        """Write a value outside any declared class, where a tuple may become a list."""
+        kind = type(value)
+        if kind in _SIMPLE:
+            return self._simple(value)
+        if kind is list or kind is dict:
+            return self._container(value, depth, self._loose)
+        return self._unusual(value, depth)
+
+    def _unusual(self, value: Any, depth: int) -> Any:
+        """Do what ``_loose`` does with a value that is not of JSON's own types."""
+        kind = type(value)
+        if kind is Tagged:
+            return self._given_tag(value, depth)
+        if issubclass(kind, self._kept):
+            return self._exact(value, depth)
+        if issubclass(kind, str | int | float):
+            return self._simple(value)
+        if issubclass(kind, bytes):
+            return self._text_in(value)
+        if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
+            return self._container(value, depth, self._loose)
+        if self._task.json_only or kind in COLLECTIONS:
+            raise TypeError(f"Unsupported type {kind.__qualname__} ({_brief(value)})")
+        return self._exact(value, depth)
+
+    def _exact(self, value: Any, depth: int) -> Any:
+        """Write a value so that it comes back as it is."""
+        kind = type(value)
+        if kind in _SIMPLE:
+            return self._simple(value)
+        if kind is dict and (odd := [key for key in value if type(key) is not str]):
+            raise TypeError(f"Dict key that is not a plain string ({shown(odd[0])})")
+        if kind is list or kind is dict:
+            return self._container(value, depth, self._exact)
+        payload.check_depth(depth)  # a tag is a level too
+        self.typed = True
+        return Tagged([self._tag(value, depth + 1)])
+
+    def _tag(self, value: Any, depth: int) -> tuple[str, Any]:
+        kind = type(value)
+        if scalar := scalar_of(kind):
+            return scalar.tag, self._exact(scalar.write(value), depth)
+        if kind in COLLECTIONS:
+            items = self._container(list(value), depth, self._exact)
+            # Equal sets get equal text, whatever the process's hash seed is.
+            return COLLECTIONS[kind], items if kind is tuple else sorted(items, key=encode_json)
+        if isinstance(value, Model):
+            return ROW, self._exact(Reference.to(value).content(), depth)
+        self._expect_declared(value)
+        if isinstance(value, Enum):
+            return ENUM, self._exact([kind.__qualname__, objects.member_content(value)], depth)
+        return OBJECT, self._exact([kind.__qualname__, *objects.state_of(value)], depth)
+
+    def _expect_declared(self, value: Any) -> None:
+        kind, name = type(value), type(value).__qualname__
+        if not objects.is_declarable(kind):
+            raise TypeError(f"Unsupported type {name} ({_described(value)})")
+        found = classes_named(self._task, name)
+        if kind not in found:
+            raise TypeError(
+                f"Undeclared class {name} (write @job(types=[{name}]), or name it in an annotation and "
+                "import it outside TYPE_CHECKING)"
+            )
+        if len(found) > 1:
+            modules = " and ".join(sorted(each.__module__ for each in found))
+            raise TypeError(f"Two declared classes named {name} (of {modules}; rename one)")
+
+    def _given_tag(self, value: Tagged, depth: int) -> Tagged:
+        """Copy a tag from a result or a schedule. Writing its value anew could change a row's database."""
+        if self._task.json_only:
+            raise TypeError(f"Value of a job that is not plain JSON ({shown(value)})")
+        self.typed = self.had_tags = True
+        return Tagged(self._container(value, depth, self._loose))
+
+    def _text_in(self, value: bytes) -> Any:
+        try:
+            return self._simple(value)
+        except ValueError as error:
+            if self._task.json_only:
+                raise
+            raise ValueError(f"{error} without @job(types=[bytes])") from None
+
+    def _simple(self, value: Any) -> Any:
+        if type(value) is not str or not value.isascii() or "\0" in value:
+            value = payload.plain_json(value)
+        if isinstance(value, str):
+            self._left -= len(value)
+        elif isinstance(value, int):
+            self._left -= value.bit_length() // 4
+        if self._left < 0:
+            raise TooLarge
+        return value
+
+    def _key(self, key: Any) -> Any:
+        if type(key) is str:
+            return self._simple(key)
+        if issubclass(type(key), self._kept):
+            raise TypeError(f"Dict key that would lose its type ({shown(key)}; use a plain string)")
+        return self._simple(payload.checked_key(key))
+
+    def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
+        kind = type(value)
+        if kind is not list and kind is not dict:
+            payload.check_container(value)
+        payload.check_depth(depth)
+        self._left -= _VALUE * len(value)
+        if self._left < 0:
+            raise TooLarge
+        if kind is list or (kind is not dict and not isinstance(value, Mapping)):
+            return [write(item, depth + 1) for item in value]
+        plain = {self._key(key): write(item, depth + 1) for key, item in value.items()}
+        payload.check_keys_differ(plain, value)
+        return plain
+
+
+def _brief(value: Any) -> str:
+    """Return a value for a message. The ``repr`` of a QuerySet would be a query."""
+    return f"of {value.model.__name__}" if isinstance(value, QuerySet) else shown(value)
+
+
+def _described(value: Any) -> str:
+    """Return a refused value for a message, with what to pass instead."""
+    if isinstance(value, QuerySet | Manager):
+        return f"{_brief(value)}; pass list() of its rows, or their primary keys"
+    base = next((each for each in type(value).__mro__ if scalar_of(each)), None)
+    if getattr(value.__class__, "__name__", "") == "AnonymousUser":
+        return "an anonymous user has no row: pass None"
+    if base is not None:
+        return f"{shown(value)}; a subclass may hold more: convert it to a plain {base.__name__}"
+    if isinstance(value, Promise):
+        return f"{shown(value)}; pass str() of it"
+    if objects.passes_as_json(type(value)):
+        return f"{shown(value)}; inside a declared class, use a plain str, number, list or dict"
+    return shown(value)

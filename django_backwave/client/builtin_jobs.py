@@ -1,0 +1,49 @@
+"""The package's own jobs. They need no queue in TASKS, and can be written to any database."""
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Any
+
+from django_backwave.base.ids import new_id
+from django_backwave.client import hooks, registry
+from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.prepared import of_plain
+from django_backwave.client.receipts import Enqueuing
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.work import NewJob
+from django_backwave.store.enqueue import enqueue
+
+
+def builtin(name: str, queue: str, **options: Any) -> Callable[[Callable[..., Any]], BackWaveTask]:
+    """Make a job of a function that takes the context. The options must be in their checked form."""
+
+    def define(function: Callable[..., Any]) -> BackWaveTask:
+        task = BackWaveTask.unchecked(
+            func=function, job_name=name, queue_name=queue, backend=OURS, takes_context=True, **options
+        )
+        registry.register_builtin(task)
+        return task
+
+    return define
+
+
+def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
+    """Return a job with one argument of any size. Unless ``fields`` has its headers, the hooks give them."""
+    if "headers" not in fields:
+        fields["headers"] = hooks.headers_for(task)
+    payload = encode_json({"args": [argument], "kwargs": {}})
+    return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
+
+
+def announce(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> None:
+    """Record that jobs are about to be written to a database, in case its reply is lost."""
+    enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
+
+
+def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
+    """Insert jobs in the caller's transaction on a database, and return when that was."""
+    announce(jobs, enqueuing, using=using)
+    if len(jobs) == 1:
+        return enqueue.insert_one(jobs[0], using=using)
+    return enqueue.insert_many(jobs, using=using)

@@ -1,0 +1,63 @@
+"""Warns of an enqueue that makes no job, although the job of its key won't do its work."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django.db import connection
+
+from django_backwave import mistakes
+from django_backwave.client.jobs import adopt
+from django_backwave.core.jsontext import decode_json
+from django_backwave.core.keys import Admission, Window
+from django_backwave.core.states import GIVEN_UP
+from django_backwave.models import Job
+
+if TYPE_CHECKING:
+    from django_backwave.client.results import JobResult
+    from django_backwave.compat import AnyTask
+    from django_backwave.core.work import NewJob
+    from django_backwave.store.enqueue.unique.keys import Landed
+
+
+def warn(task: AnyTask, job: NewJob, landed: Landed, found: JobResult) -> None:
+    """Warn if an enqueue was answered with a job that was given up, or is another tenant's.
+
+    Whoever has cancelled or discarded a job, as ``discard_on`` does, has decided about its work.
+    """
+    if job.intent is None or landed.admission is not Admission.RETURN:
+        return
+    nothing = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
+    if found.state in GIVEN_UP:
+        text = (
+            f"{nothing}, which is {found.state.label}. {_remedy(task, job.intent.window, found)} If such a "
+            "job should just end, list its error in discard_on."
+        )
+        mistakes.warn("failed_key", job.name, text, about=found.id)
+    elif other := _other_tenant(job, found):
+        mistakes.warn("shared_key", job.name, f"{nothing}, {other}", about=found.id)
+
+
+def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
+    again = (
+        'enqueue it once with on_conflict="new_generation"' if found.cause == "pruned" else "requeue that job"
+    )
+    if window is Window.FOREVER and not adopt(task).steps:
+        return (
+            f'To do the work, {again}. With unique_for="unless_failed", such an enqueue makes a new job, '
+            "which has new idempotency keys."
+        )
+    return f"To do the work, {again}."
+
+
+def _other_tenant(job: NewJob, found: JobResult) -> str:
+    """With django-tenants, return why the key's job is another tenant's, going by the schema's header."""
+    if job.headers and (schema := getattr(connection, "schema_name", None)):
+        rows = Job.objects.using(found.handle._using()).filter(pk=found.id)
+        theirs = rows.values_list("headers", flat=True).first() or {}
+        if any(own == schema != theirs.get(name, own) for name, own in decode_json(job.headers).items()):
+            return (
+                f"which is for another tenant than {schema!r}. Put the schema's name into the key, or "
+                "enqueue work that tenants share in the public schema."
+            )
+    return ""

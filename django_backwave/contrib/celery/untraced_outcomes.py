@@ -1,0 +1,132 @@
+"""Tells Celery of the ends that its tracer has not seen, so that ``get()``, errbacks and chords go on."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from uuid import UUID
+
+from billiard.einfo import ExceptionInfo
+from celery import VERSION, signals, states
+from celery.exceptions import NotRegistered, TimeLimitExceeded
+from celery.worker.request import Request
+from kombu.exceptions import ContentDisallowed, DecodeError
+
+from django_backwave import shards
+from django_backwave.client import discovery
+from django_backwave.contrib.celery import private_api, project
+from django_backwave.contrib.celery.messages import Message
+from django_backwave.core import celery
+from django_backwave.core.outcome import EXPIRED_CAUSE
+from django_backwave.core.states import REQUEUEABLE, JobState
+from django_backwave.exceptions import GiveUp
+from django_backwave.logs import get_logger
+from django_backwave.models import Job
+from django_backwave.store.running import celery_marks as store
+
+logger = get_logger("celery")
+
+NOT_STORED = "action=result_not_stored job=%s: its result stays as it was"
+_HOOK_FAILED = "action=failure_hook_failed name=%s task=%s"
+
+
+def info_of(error: BaseException) -> Any:
+    """Return an exception as Celery's pool hands it to a request."""
+    try:
+        raise error
+    except BaseException:
+        return ExceptionInfo()
+
+
+@contextmanager
+def despite_hooks(request: Any) -> Iterator[None]:
+    """Surround the storing of a failure, and only log what errbacks and hooks raise after that.
+
+    Otherwise the job would get another attempt, which would call all of them again.
+    """
+    try:
+        yield
+    except Exception:
+        state = project.state_of(request.task.backend, request.id)
+        if request.store_errors and state not in (None, states.FAILURE):
+            raise
+        logger.exception(_HOOK_FAILED, request.name, request.id)
+
+
+def store_failure(request: Any, error: BaseException) -> None:
+    """Make the result FAILURE, which also calls errbacks and fails a chord, and send ``task_failure``."""
+    info = info_of(error)
+    stored = {"request": private_api.context_of(request), "store_result": request.store_errors}
+    with despite_hooks(request):
+        request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
+    _send_failure(request, error, info)
+
+
+def time_out(request: Any, error: TimeLimitExceeded) -> None:
+    """Tell a request of its hard time limit. Celery's pool calls two methods, and both store the failure."""
+    [seconds], info, is_sent = error.args, info_of(error), False
+    request.time_start = request.app.now().timestamp() - seconds  # for hooks that log a duration
+    if type(request).on_timeout is Request.on_timeout:
+        with despite_hooks(request):
+            request.on_timeout(False, seconds)
+            is_sent = VERSION >= (5, 7)
+        if not is_sent:
+            _send_failure(request, error, info)
+        with despite_hooks(request):
+            request.on_failure(info, return_ok=True)  # which now stores nothing
+        return
+    try:
+        request.on_timeout(False, seconds)  # the project's own may store nothing
+    except Exception:
+        logger.exception(_HOOK_FAILED, request.name, request.id)
+    with despite_hooks(request):
+        request.on_failure(info)
+
+
+def _send_failure(request: Any, error: BaseException, info: Any) -> None:
+    call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+    signals.task_failure.send(
+        request.task, **call, exception=error, traceback=error.__traceback__, einfo=info
+    )
+
+
+def lift_revoke(request: Any) -> None:
+    """Replace a REVOKED from before a requeue. It would stop the step that inherits a replaced task's id."""
+    if project.state_of(backend := request.task.backend, request.id) == states.REVOKED:
+        backend.store_result(request.id, None, states.STARTED, request=private_api.context_of(request))
+
+
+def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
+    """Make the results of cancelled jobs REVOKED, and of those that were given up FAILURE.
+
+    While the result backend is away, a result stays as it was. To update it later, requeue and cancel its
+    job. As under Celery, the rest of a revoked step's chain stays PENDING, and so does a chord that waits.
+    """
+    ended = [each.value for each in REQUEUEABLE]
+    jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
+    if found := list(jobs.readable()):
+        discovery.discover_if_possible()
+    requeued = store.marked(store.REQUEUED, [job.pk for job in found], using=using)
+    for job in found:
+        try:
+            with shards.in_database(shards.known(using)):  # errbacks and a chord's body stay in the shard
+                _end_result(job, killed=killed, requeued=job.pk in requeued)
+        except Exception:  # a result backend that is away must not keep an operator from cancelling
+            logger.exception(NOT_STORED, job.pk)
+
+
+def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:
+    app, message, cancelled = project.app(), Message.of_row(job), job.state == JobState.CANCELLED
+    error = GiveUp(job.cause) if job.name in app.tasks else NotRegistered(job.name)
+    try:
+        request = message.request(requeued=requeued)
+    except (ContentDisallowed, DecodeError):  # so nothing is known of its links
+        if cancelled:
+            app.backend.mark_as_revoked(message.id, "revoked")
+        else:
+            app.backend.mark_as_failure(message.id, error)
+        return
+    if cancelled:
+        reason = "terminated" if killed else "expired" if job.cause == EXPIRED_CAUSE else "revoked"
+        private_api.announce_revoked(request, reason)
+    elif project.state_of(request.task.backend, message.id) != states.SUCCESS:
+        store_failure(request, error)

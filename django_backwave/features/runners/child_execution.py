@@ -1,0 +1,181 @@
+"""An attempt inside a runner: an ordinary ``Execution`` that keeps the worker informed."""
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.base.internal_signals import given_up
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.notes import Notes
+from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
+from django_backwave.core.protocol import Report, StopReason, Verdict
+from django_backwave.core.states import GIVEN_UP
+from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.features.runners import messages
+from django_backwave.features.runners.shared_memory import MirroredSwitch, SharedPage
+from django_backwave.store.database.transactions import when_committed
+from django_backwave.worker.reporter import as_given_up
+from django_backwave.worker.running import forked_children
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.frame_locals import forget_variables
+from django_backwave.worker.running.state import SILENT, Handler, Host
+
+
+class LogToWorker:
+    """Sends each line at once, so that a kill loses none."""
+
+    def __init__(self, key: AttemptKey, channel: messages.Channel) -> None:
+        self._key, self._channel = key, channel
+        self._sender: int | None = os.getpid()
+
+    def add(self, text: str) -> None:
+        """Send it in pieces that no signal handler can cut. A fork sends nothing."""
+        with suppress(ConnectionError):  # the worker is gone, and the runner is about to notice
+            for start in range(0, len(text), messages.AT_ONCE) if os.getpid() == self._sender else ():
+                self._channel.send(messages.Logged(self._key, text[start : start + messages.AT_ONCE]))
+
+    def end(self, *, succeeded: bool) -> None:
+        """Send nothing more, because nobody reads the socket between two jobs."""
+        self._sender = None
+
+
+class InsideExecution(Execution):
+    """Runs an attempt, and tells the worker at once whatever it must know if the runner dies next."""
+
+    switch: MirroredSwitch
+
+    def __init__(
+        self,
+        job: Claimed,
+        claimed_at: float,
+        host: Host,
+        *,
+        channel: messages.Channel,
+        page: SharedPage,
+        stop_timers: Callable[[], None],
+    ) -> None:
+        handler = Handler.of(job.name)
+        super().__init__(job, handler, host, MirroredSwitch(page), claimed_at, self._share_start)
+        self._channel = channel
+        self._page = page
+        self._stop_timers = stop_timers
+        self._pid = os.getpid()
+        self._in_handler = False
+
+    def track_error(self, report: Report) -> bool:
+        """Give error trackers the real exception of a job's last attempt, and return whether that was done.
+
+        The worker would do it after the write, but it has only the exception's text.
+        """
+        if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or report.is_expected:
+            return False
+        decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
+        if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):
+            return False
+        forget_variables(self.error)
+        return bool(given_up.send_robust(None, job=as_given_up(self, decision)))
+
+    @property
+    def ends_its_batch(self) -> bool:
+        """Whether the worker has to see to something before the next job starts.
+
+        That is the progress, which the next job would overwrite, or a stopped or failed handler's programs.
+        """
+        return self.notes.news is not None or self.switch.reason is not None or self.error is not None
+
+    @property
+    def may_be_interrupted(self) -> bool:
+        """Whether the handler's code runs, and no commit of its success is under way."""
+        return self._in_handler and (self.recorded is None or self.landed)
+
+    def close(self) -> None:
+        """Let go of the page, and of all that refers back to this attempt.
+
+        In a cycle, the payload would stay in memory for hundreds of jobs, until garbage is collected.
+        """
+        self.switch.detach()
+        self.end_log(Verdict.APPLIED)
+        self.began = self.error = None
+        self.notes = SILENT
+
+    def count_from(self, failures: int, max_attempts: int) -> None:
+        """Set the job's failures, and tell the worker of them."""
+        super().count_from(failures, max_attempts)
+        self._send(messages.Recounted(failures, max_attempts))
+
+    def time_step(self, seconds: float | None) -> None:
+        """Have the worker watch a step's time-out."""
+        super().time_step(seconds)
+        self._send(messages.Retimed(seconds))
+
+    def before_mark(self) -> None:
+        """Record no step of a handler that is about to be killed."""
+        forked_children.exit_if_forked(self._pid)
+        self.switch.end_if_doomed()
+
+    def _completed(self) -> None:
+        self._send(messages.Completed())
+
+    def _new_notes(self) -> Notes:
+        return Notes(on_progress=self._share_progress)
+
+    def _route(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
+        if self.handler.is_async:  # the runner's code may be newer than the worker's
+            return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
+        call = super()._route(task, on_loop=on_loop)
+        return partial(self._then_stop_timers, call) if callable(call) else call
+
+    def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
+        """Call the handler, and stop the timers that it has left: they could interrupt the commit."""
+        try:
+            self._in_handler = True
+            return function()
+        finally:
+            self._in_handler = False
+            forked_children.exit_if_forked(self._pid)
+            self._stop_timers()
+            self.switch.end_if_doomed()
+
+    @contextmanager
+    def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
+        def announced() -> Succeeded:
+            self.switch.end_if_doomed()
+            success = outcome()
+            self._send(messages.Committing(success))
+            return success
+
+        try:
+            with super()._completing(announced, waits=waits):
+                # The handler's ``on_commit`` functions may take long, and must not be killed for a lease.
+                when_committed(connections[self.using], self._committed)
+                yield
+        finally:
+            if self.recorded is None:
+                self._send(messages.RolledBack())
+
+    def _committed(self) -> None:
+        self.switch.complete()
+        self._send(messages.Committed())
+
+    def _share_start(self, _: Execution) -> None:
+        self._page.started_at = self.started_at or 0.0
+
+    def _share_progress(self) -> None:
+        if (progress := self.notes.news) is not None and self.ended_at is None:
+            self._page.write_progress(self.job, progress)
+
+    def _send(self, message: messages.Message) -> None:
+        if os.getpid() != self._pid:
+            return  # a fork doesn't speak for the attempt
+        if isinstance(message, messages.Committing) and len(message.success.output) > messages.AT_ONCE:
+            # Signal handlers run in the main thread. One that raises there would leave half a message.
+            thread = threading.Thread(target=self._channel.send, args=[message])
+            thread.start()
+            thread.join()
+        else:
+            self._channel.send(message)

@@ -1,0 +1,161 @@
+"""The worker's handle of its *template*: a fork of the worker from before its threads, which forks runners.
+
+It runs ``fork_server_loop.py``. The worker sends it the files for a runner, and a pipe on which it answers twice: with
+the runner's id, and with its exit code. Nothing else depends on it, so a runner goes on if its template dies
+or hangs, and only the exit code is then unknown. A worker that has threads can't fork another template, so
+its later runners are fresh.
+"""
+
+import os
+import select
+import signal
+import socket
+import struct
+import subprocess
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+from django_backwave.features.runners.runner import LOOK_EVERY, START_WITHIN, UNKNOWN_CODE, Launch, Runner
+from django_backwave.logs import get_logger
+from django_backwave.system.linux import Life
+from django_backwave.worker import clock
+
+logger = get_logger("worker")
+
+#: Seconds in which a template must have forked.
+FORK_WITHIN = 10.0
+
+#: Each of its answers, and the index that comes with a request.
+ANSWER = struct.Struct("i")
+
+
+def _answer(pipe: int, *, within: float) -> int | None:
+    readable = select.poll()
+    readable.register(pipe, select.POLLIN)
+    data = os.read(pipe, ANSWER.size) if readable.poll(within * 1000) else b""
+    return int(ANSWER.unpack(data)[0]) if data else None
+
+
+class _Fork:
+    """What ``Runner`` needs of a ``Popen``, for a child of the template."""
+
+    def __init__(self, pid: int, answers: int) -> None:
+        self.pid, self._answers = pid, answers
+        self.life = Life(pid)
+        self._code: int | None = None
+
+    def poll(self) -> int | None:
+        return UNKNOWN_CODE if self.life.is_over else None  # ``wait`` learns the real one
+
+    def wait(self, timeout: float | None = None) -> int:
+        began = clock.monotonic()
+        while not self.life.is_over:
+            if timeout is not None and clock.monotonic() - began >= timeout:
+                raise subprocess.TimeoutExpired("runner", timeout)
+            time.sleep(0.002)
+        if self._code is None:
+            self._code = _answer(self._answers, within=timeout or LOOK_EVERY)
+        return UNKNOWN_CODE if self._code is None else self._code
+
+    def send_signal(self, number: int) -> None:
+        if not self.life.is_over:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+
+class ForkedRunner(Runner):
+    """A runner whose parent is the template."""
+
+    is_fork = True
+
+    def __init__(self, launch: Launch, template: "Template") -> None:
+        self._template = template
+        super().__init__(launch)
+
+    def _spawn(self, launch: Launch, files: tuple[int, ...], ours: ExitStack) -> _Fork:
+        answers, theirs = os.pipe()
+        ours.callback(os.close, answers)
+        try:
+            fork = _Fork(self._template.fork(launch.number, [theirs, *files], answers), answers)
+        finally:
+            os.close(theirs)
+        ours.callback(fork.life.close)
+        return fork
+
+
+class Template:
+    """The process. Safe from any thread, once it is made."""
+
+    def __init__(self, serve: Callable[[socket.socket], object]) -> None:
+        """Fork this process. The fork calls ``serve`` with its end of a socket, and exits. Raises OSError."""
+        self._end, theirs = socket.socketpair()
+        self._lock = threading.Lock()
+        with theirs:
+            self.pid = os.fork()
+            if not self.pid:
+                try:
+                    self._end.close()
+                    serve(theirs)
+                except BaseException:
+                    traceback.print_exc()
+                finally:
+                    os._exit(0)  # what the imports have left for the exit is the worker's
+        self._life = Life(self.pid)
+        self._is_closed = False
+
+    def becomes_ready(self) -> bool:
+        """Wait for its first answer. If none comes, close it."""
+        if _answer(self._end.fileno(), within=START_WITHIN) is None:
+            self.close()
+        return not self._is_closed
+
+    @property
+    def is_up(self) -> bool:
+        """Whether it still runs."""
+        with self._lock:
+            if not self._is_closed and self._life.is_over:
+                self._give_up("has ended")
+            return not self._is_closed
+
+    def fork(self, index: int, files: list[int], answers: int) -> int:
+        """Return the id of a new runner. Raises OSError."""
+        with self._lock:
+            if self._is_closed:
+                raise OSError("its template has ended")
+            socket.send_fds(self._end, [ANSWER.pack(index)], files)
+            end = clock.monotonic() + FORK_WITHIN
+            while (pid := _answer(answers, within=LOOK_EVERY)) is None:
+                if self._life.is_over or clock.monotonic() >= end:
+                    how = "has ended" if self._life.is_over else f"did not fork within {FORK_WITHIN:g} s"
+                    self._give_up(how)
+                    raise OSError(f"its template {how}")
+        if pid < 0:
+            raise OSError(-pid, os.strerror(-pid))
+        return pid
+
+    def close(self) -> None:
+        """Kill it, but none of its runners: each has a session of its own."""
+        with self._lock:
+            self._kill()
+
+    def _kill(self) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with suppress(ProcessLookupError, ChildProcessError):  # a handler may have waited for any child
+            if not self._life.is_over:
+                os.kill(self.pid, signal.SIGKILL)
+            os.waitpid(self.pid, 0)
+        self._life.close()
+        self._end.close()
+
+    def _give_up(self, how: str) -> None:
+        self._kill()
+        logger.warning(
+            "action=template_ended: it %s. New runners load the project themselves, which takes more time "
+            "and memory, until you restart the worker",
+            how,
+        )

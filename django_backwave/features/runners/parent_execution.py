@@ -1,0 +1,413 @@
+"""An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from django_backwave.client.notes import Progress
+from django_backwave.core.outcome import (
+    NOT_BEGUN_CAUSE,
+    RUNNER_KILLED_MESSAGE,
+    SLOW_RUNNER_CAUSE,
+    ErrorInfo,
+    Failed,
+    InDoubt,
+    Outcome,
+    Released,
+    TimedOut,
+    Unroutable,
+    timed_out,
+)
+from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.work import Claimed
+from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
+from django_backwave.features.runners import messages
+from django_backwave.features.runners.pool import NoRunner, RunnerPool
+from django_backwave.features.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
+from django_backwave.features.runners.subprocess_memory import Meter
+from django_backwave.logs import get_logger
+from django_backwave.store.settle.atomic import turn
+from django_backwave.worker import clock
+from django_backwave.worker.database import connections, sessions
+from django_backwave.worker.processes.memory import MEGABYTE
+from django_backwave.worker.running import outcomes
+from django_backwave.worker.running.errors import describe, storable
+from django_backwave.worker.running.execution import Execution, NotItsTurn
+
+logger = get_logger("worker")
+
+#: A job is out of its pace if its runner's start took this share of the time between two starts, and this
+#: many seconds. Under a slow pace a runner's start hardly matters, and a hand-back would cost much, because
+#: the start that it has spent is not refunded.
+PACE_SHARE, PACE_SECONDS = 0.1, 0.1
+
+#: After so many hand-backs for its pace, a job runs even out of it. Otherwise it could starve, if other jobs
+#: always use up the runner that it has left behind.
+PACE_HAND_BACKS = 5
+
+#: After so many seconds of a runner's start, the job's cause tells of it. A usual start leaves no trace.
+SLOW_START = 3.0
+
+
+class Death(NamedTuple):
+    """Why a runner has ended during an attempt, or is to be killed."""
+
+    how: str  # continues "its runner ..."
+    reason: StopReason | None = None  # why the handler had been asked to stop
+
+
+class WatchingExecution(Execution):
+    """Hands its attempt to a runner, and reports only when the handler's code no longer runs."""
+
+    def __init__(
+        self,
+        pool: RunnerPool,
+        run_batch: Callable[["WatchingExecution", Runner, float], Report],
+        is_paused: Callable[[Claimed], bool],
+        *args: Any,
+    ) -> None:
+        """The other arguments are those of ``Execution``."""
+        super().__init__(*args)
+        task = self.handler.task
+        assert task is not None  # noqa: S101 - the executor has taken it
+        self.notes = self._new_notes()
+        self._task = task
+        self._pool = pool
+        self._run_batch = run_batch
+        self._is_paused = is_paused
+        self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
+        self._progress: Progress | None = None  # the last that was read from the runner
+        self._earlier_start = 0.0  # what the page has from the runner's last job
+        self._stopped_at: float | None = None  # since when the handler has had a reason to stop
+        self._end: messages.Ended | None = None
+        self._waits_since: float | None = None  # since when it has been waiting for a runner
+        self._waited = 0.0  # seconds, once that wait is over
+        self._sent_at: float | None = None
+        self._turn = ExitStack()
+        self._meter = Meter() if task.count_programs else None
+        self.forks = pool.forks(task)
+
+    @property
+    def new_cause(self) -> str | None:
+        """The cause that a job shows while its runner is slow to start, or to call the handler."""
+        now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
+        if (since := self._waits_since) is not None and now - since >= SLOW_START:
+            return SLOW_RUNNER_CAUSE
+        if sent_at is not None and (started_at or now) - sent_at >= SLOW_START:
+            return SLOW_RUNNER_CAUSE if started_at is None else ""
+        return "" if self._waited >= SLOW_START else super().new_cause
+
+    def worker_stops(self) -> None:
+        """Give up the wait for a runner: its start may hang, and the handler would have little time left."""
+        super().worker_stops()
+        if self._waits_since is not None:
+            self.request_stop(StopReason.SHUTDOWN)
+
+    def run(self) -> Report:
+        """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing.
+
+        If others follow it in a batch, the report may be one of theirs: see ``batches.run``.
+        """
+        self.taken_at = clock.monotonic()
+        try:
+            runner = self._take_runner() if self._is_wanted() else None
+        except NoRunner as error:
+            return self._ended(Unroutable(storable(str(error)), workers_fault=True))
+        if runner is None:
+            return self._withdrawn() if self._is_wanted() else self._ended(outcomes.stopped(self))
+        outcome: Outcome
+        if self._limit is not None and runner.fresh_size >= self._limit:
+            outcome = Unroutable(
+                f"max_memory={self._task.max_memory} is too little: a runner has "
+                f"{runner.fresh_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
+            )
+        elif not runner.jobs and self._is_too_late():
+            self._pool.give_back(runner)
+            return self._withdrawn()
+        else:
+            if self.job.spacing is not None:
+                self._pool.out_of_pace.forget(self.job.job_id)
+            try:
+                with self._turn:
+                    self._take_turn()
+                    return self._run_batch(self, runner, self._pool.most_followers(runner))
+            except NotItsTurn:
+                outcome = Released()
+            except Stopped:
+                outcome = outcomes.stopped(self)
+        self._pool.give_back(runner)
+        return self._ended(outcome)
+
+    def _take_runner(self) -> Runner | None:
+        since = self._waits_since = clock.monotonic()
+        try:
+            return self._pool.take(limit=self._limit, wanted=self._is_wanted, fork=self.forks)
+        finally:
+            self._waited, self._waits_since = clock.monotonic() - since, None
+
+    def _is_wanted(self) -> bool:
+        return self.switch.reason is None
+
+    def _is_too_late(self) -> bool:
+        """Whether the claim's decision is out of date after the runner's start."""
+        job = self.job
+        if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
+            return True
+        return self._is_paused(job) or self._needs_new_turn()
+
+    def _needs_new_turn(self) -> bool:
+        """Whether the job goes back because the runner's start has put it out of its pace."""
+        job = self.job
+        if job.spacing is None or self._waited <= max(PACE_SECONDS, PACE_SHARE * job.spacing):
+            return False
+        if self._pool.out_of_pace.count(job.job_id) <= PACE_HAND_BACKS:
+            return True
+        line = "action=out_of_pace job=%s name=%s seconds=%.3f: it keeps getting new runners"
+        logger.warning(line, job.job_id, job.name, self._waited)
+        return False
+
+    def _withdrawn(self) -> Report:
+        """Hand the job back as if it had only been prefetched."""
+        self.taken_at = None
+        return self.never_ran()
+
+    def _take_turn(self) -> None:
+        """On SQLite, take turns with the worker's other atomic jobs, which leaves room for the heartbeat."""
+        self.taken_at = clock.monotonic()  # the runner's start is no part of the wait, nor of the job's pace
+        if self._task.atomic:
+            self._turn.enter_context(turn(self.using, self._waits_to_begin))
+
+    @property
+    def can_batch(self) -> bool:
+        """Whether the attempt may run for a moment while the worker doesn't look."""
+        return self._limit is None and not self._task.atomic and self.job.may_prefetch
+
+    def send(self, runner: Runner, followers: Sequence[Execution]) -> Death | None:
+        """Send the batch that begins with this attempt, or return why the runner has to go."""
+        self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
+        runner.jobs += 1
+        runner.page.write_stop(self.switch)
+        marks_using = self.host.marks_using or self.using
+        try:
+            runner.channel.send(
+                messages.Run(
+                    jobs=[(each.job, each.claimed_at) for each in (self, *followers)],
+                    worker=self.host.worker,
+                    using=self.using,
+                    marks_using=marks_using,
+                    doubted_at=connections.doubted_at(),
+                    keeps_logs=self.log is not None,
+                    route=sessions.route_of(marks_using),
+                )
+            )
+        except Exception as error:
+            return _broken(runner, error)
+        return None
+
+    def follow(self, earlier: "WatchingExecution", runner: Runner) -> None:
+        """Record that the runner has gone on to this attempt."""
+        self.taken_at = self._sent_at = earlier.ended_at
+        self._earlier_start = earlier.started_at or earlier._earlier_start
+        runner.jobs += 1
+
+    def perhaps_ran(self) -> Report:
+        """Report a follower as released, and as started, because nothing proves that it has not."""
+        self.taken_at = self.started_at = clock.monotonic()
+        return self._ended(Released())
+
+    def read_end(self, runner: Runner) -> Death | None:
+        """Read the messages of an attempt that is over, or return why the runner has to go."""
+        before: list[messages.Message] = []
+        since = clock.monotonic()
+        try:
+            while not isinstance(message := runner.receive(), messages.Ended):
+                if message is not None:
+                    before.append(message)
+                elif runner.is_gone:
+                    return Death(runner.how_it_ended())
+                elif clock.monotonic() - since >= BEGIN_WITHIN:
+                    return Death("hung, and was killed")
+            self._handle(message)  # first, because it tells when the handler started
+        except Exception as error:
+            return _broken(runner, error)
+        finally:
+            for each in before:
+                self._handle(each)
+        return None
+
+    def see_out(self, runner: Runner, death: Death | None) -> Report:
+        """Watch the last attempt of a batch, unless the runner has to go, and then let go of the runner."""
+        try:
+            death = death or self._watch(runner)
+        except Exception as error:
+            death = _broken(runner, error)
+        if death is not None:
+            return self._after_death(runner, death)
+        assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
+        self._read_progress(runner)
+        # A handler that stops on request leaves its programs running, and they would overlap the retry.
+        stopped = self.switch.reason is not None or self._has_left_programs(runner)
+        if stopped:
+            runner.programs.kill()
+        (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
+        return self.report_of_end()
+
+    def _has_left_programs(self, runner: Runner) -> bool:
+        """Whether a failed try has. Its runner goes with them, because it may keep one for later jobs."""
+        if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
+            return False
+        return runner.programs.any_started(since=self._sent_at or 0.0)
+
+    def _watch(self, runner: Runner) -> Death | None:
+        """Follow the attempt. Return None at its end, or else why the runner has to go."""
+        while True:
+            message = runner.receive()
+            self._read_start(runner)
+            if message is not None:
+                self._handle(message)
+            if self._end is not None:
+                return None
+            self._read_progress(runner)
+            reason = self._mirror_switch(runner)
+            if message is None and runner.is_gone:
+                return Death(runner.how_it_ended(), reason)
+            if (how := self._why_kill(runner, reason)) is not None:
+                if reason is None or not runner.unwind():
+                    runner.ask_for_stack()
+                return Death(f"{how}, and was killed", reason)
+
+    def _handle(self, message: messages.Message) -> None:  # noqa: C901 - a flat table of the messages
+        match message:
+            case messages.Committing(success):
+                self.recorded = self._report(success)
+            case messages.RolledBack():
+                self.recorded = None
+            case messages.Committed():
+                self.landed = True
+                self._turn.close()
+            case messages.Completed():
+                self._completed()
+            case messages.Recounted(failures, max_attempts):
+                self.count_from(failures, max_attempts)
+            case messages.Retimed(seconds):
+                self.time_step(seconds)
+            case messages.Logged(key, text) if self.log is not None and key == self.job.key:
+                self.log.add(text)
+            case messages.Ended():
+                self._end = message
+                self._note_start(message.started_at)
+
+    def _read_start(self, runner: Runner) -> None:
+        if (at := runner.page.started_at) != self._earlier_start:
+            self._note_start(at)
+
+    def _note_start(self, at: float | None) -> None:
+        if self.started_at is None and at is not None:
+            self.started_at = at
+            if self.began is not None:
+                self.began(self)
+
+    def _read_progress(self, runner: Runner) -> None:
+        progress = runner.page.read_progress(self.job)
+        if progress is not None and progress != self._progress:
+            self._progress = progress
+            self.notes.set_progress(progress)
+
+    def _mirror_switch(self, runner: Runner) -> StopReason | None:
+        """Bring both switches up to date, and return the reason to stop."""
+        if self.landed:  # repeated at each look, because a heartbeat takes the finished job for a lost one
+            self.switch.complete()
+            # The driver's time-out ends with the success, but this handler would keep its slot for ever.
+            if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
+                self.switch.request_stop(StopReason.TIMEOUT)
+        self.switch.safe = runner.page.safe
+        runner.page.write_stop(self.switch)
+        return self.switch.reason
+
+    def _why_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
+        now = clock.monotonic()
+        self._stopped_at = None if reason is None else self._stopped_at or now
+        if reason is StopReason.TIMEOUT and self._task.has_hard_timeout:
+            return "reached its time limit"
+        if reason is StopReason.CANCEL and self._task.is_celery:  # which can't see a request to stop
+            return "had a cancelled task"
+        if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
+            return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
+        if self.started_at is None:
+            within = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
+            return "hung" if now - (self._sent_at or now) >= within else None
+        if self._limit is not None and (size := self._size(runner, self._limit)) > self._limit:
+            return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
+        return None
+
+    def _size(self, runner: Runner, limit: int) -> int:
+        """Return the bytes that count against ``max_memory``."""
+        own = runner.size
+        return own + (0 if self._meter is None else self._meter.read(runner.programs, room=limit - own))
+
+    def _after_death(self, runner: Runner, death: Death) -> Report:
+        runner.kill()
+        # The handler may have begun, committed or ended between the last look and the kill.
+        self._read_start(runner)
+        with suppress(Exception):
+            while self._end is None and (message := runner.channel.receive(0.0)) is not None:
+                self._handle(message)
+        self._read_progress(runner)
+        stack = storable(runner.stack())
+        runner.close()
+        if self._end is not None:
+            return self.report_of_end()
+        line = "action=process_ended job=%s name=%s attempt=%s pid=%s: its runner %s"
+        logger.warning(line, self.job.job_id, self.job.name, self.job.start_number, runner.pid, death.how)
+        self.switch.safe = False
+        outcome = self._outcome_of(death, stack)
+        if isinstance(outcome, Failed | TimedOut | InDoubt):
+            self.error = _with_note(ProcessDied(f"its runner {death.how}"), stack)
+        return self._ended(outcome)
+
+    def _outcome_of(self, death: Death, stack: str) -> Outcome:
+        if self.started_at is None and death.reason is None:
+            return Unroutable(storable(NOT_BEGUN_CAUSE + death.how))
+        error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
+        if death.reason is StopReason.TIMEOUT:
+            error = timed_out(self.deadline.timeout, traceback=error.traceback).error
+        if self.recorded is not None and not self.landed:
+            return InDoubt(error)  # only the history knows whether the COMMIT has landed
+        if death.reason is StopReason.TIMEOUT:
+            return TimedOut(error)
+        if death.reason is None:
+            return Failed(error)
+        if self.switch.reason is StopReason.SHUTDOWN:
+            return Released(message=RUNNER_KILLED_MESSAGE)  # a step may have run without a record
+        return outcomes.stopped(self)
+
+    def report_of_end(self) -> Report:
+        """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
+        end = self._end
+        assert end is not None and self.taken_at is not None  # noqa: S101, PT018 - it has run
+        self.ended_at = end.ended_at
+        notes = self.notes
+        notes.error_tracked, notes.step, notes.step_errors = end.error_tracked, end.step, end.step_errors
+        if isinstance(end.outcome, Failed | TimedOut | InDoubt):
+            error = end.outcome.error
+            self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)
+        report = self._report(end.outcome, settled=end.settled)
+        self.report = report._replace(tags=end.tags, took=end.ended_at - self.taken_at)
+        return self.report
+
+
+def _broken(runner: Runner, error: Exception) -> Death:
+    """Describe a runner that doesn't read, or whose handler has written to the socket."""
+    return Death(runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed")
+
+
+def _with_stack(error: ErrorInfo, stack: str) -> ErrorInfo:
+    return replace(error, traceback=stack + error.traceback)
+
+
+def _with_note(error: Exception, note: str) -> Exception:
+    if note:
+        error.add_note(note.rstrip())
+    return error

@@ -1,0 +1,55 @@
+"""A runner's only thread besides the main one. It kills the runner if the worker is dead or frozen."""
+
+import faulthandler
+import signal
+import threading
+import time
+
+from django_backwave import system
+from django_backwave.client.context import StopSwitch
+from django_backwave.features.runners.runner import KILL_AFTER, Inheritance
+from django_backwave.features.runners.shared_memory import SharedPage
+from django_backwave.system.linux import Life
+from django_backwave.worker import clock
+from django_backwave.worker.database import keepalives
+
+#: Seconds between two checks.
+CHECK_EVERY = 0.25
+
+#: Seconds beyond ``KILL_AFTER`` that the guard leaves to the worker, whose kill also records the stack.
+MARGIN = 1.0
+
+
+class Guard:
+    """Keeps a frozen worker's handler from running on after its lease, beside the job's next attempt."""
+
+    def __init__(self, inheritance: Inheritance, *, is_fork: bool) -> None:
+        self._worker, self._stack = inheritance.worker, inheritance.stack
+        self._life = Life(self._worker) if is_fork else None  # a fork's parent is the template
+        # Where no signal can ask for the stack, the worker asks on the page.
+        self._page = SharedPage(inheritance.page) if system.STACK_SIGNAL is None else None
+        self.switch: StopSwitch | None = None  # the switch of the attempt that runs
+
+    def start(self) -> None:
+        """Start the thread. It blocks all signals, so that they reach the handler's thread."""
+        mask = system.block_signals(signal.valid_signals())
+        threading.Thread(target=self._run, name="backwave-guard", daemon=True).start()
+        system.set_signal_mask(mask)
+
+    def _run(self) -> None:
+        stopped: StopSwitch | None = None
+        since = 0.0
+        while not (system.is_orphan(self._worker) if self._life is None else self._life.is_over):
+            if self._page is not None and self._page.is_doomed:
+                faulthandler.dump_traceback(self._stack)
+                break
+            switch, now = self.switch, clock.monotonic()
+            if switch is None or switch.reason is None:
+                stopped = None
+            elif switch is not stopped:
+                stopped, since = switch, now
+            elif now - since >= KILL_AFTER + MARGIN:
+                break
+            keepalives.cut_unacknowledged()
+            time.sleep(CHECK_EVERY)
+        system.die_with_programs()

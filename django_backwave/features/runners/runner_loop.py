@@ -1,0 +1,229 @@
+"""A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread.
+
+A handler must leave SIGRTMIN+9 and SIGRTMIN+10 alone, or SIGUSR2 on macOS, because the runner uses them.
+"""
+
+import faulthandler
+import os
+import signal
+from contextlib import suppress
+from typing import NoReturn
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from django_backwave import system
+from django_backwave.client import hooks
+from django_backwave.client.backend import BackWaveBackend
+from django_backwave.core.protocol import StopReason
+from django_backwave.exceptions import Stopped
+from django_backwave.features.runners import batch_permits, messages
+from django_backwave.features.runners.child_execution import InsideExecution, LogToWorker
+from django_backwave.features.runners.parent_watchdog import Guard
+from django_backwave.features.runners.runner import Inheritance
+from django_backwave.features.runners.shared_memory import SharedPage
+from django_backwave.features.runners.signal_state import SignalState
+from django_backwave.signals import runner_started, runner_stopping
+from django_backwave.store.database.timeouts import end_statements_with_client
+from django_backwave.worker import clock, startup_context
+from django_backwave.worker.database import (
+    connect_retry,
+    leaked_connections,
+    reserved,
+    safeguards,
+    sessions,
+    shortage,
+    slot_connections,
+)
+from django_backwave.worker.database.connections import (
+    IDLE_FOR,
+    doubt_older,
+    doubted_at,
+    in_use,
+    separate_at_forks,
+)
+from django_backwave.worker.database.reset import close_all
+from django_backwave.worker.logger_guard import Loggers
+from django_backwave.worker.processes import memory, signals
+from django_backwave.worker.processes.termination import end_process
+from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.cleanup import CleanUp
+from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.threads import base_context
+
+
+def reach_worker(inheritance: Inheritance) -> messages.Channel:
+    """Return the channel to the worker. Call this first: importing the project may need a connection."""
+    connect_retry.install()
+    system.die_with_stack(inheritance.stack)  # before the imports, which may hang
+    end = system.inherited_socket(inheritance.channel)
+    end.setblocking(True)  # whatever socket.setdefaulttimeout() says
+    channel = messages.Channel(end)
+    connect_retry.report_to(channel.send)
+    reserved.current = _WorkersConfirmations(channel, SharedPage(inheritance.page))
+    return channel
+
+
+class _WorkersConfirmations(reserved.Confirmations):
+    """Asks by a message, and reads the answer on the page."""
+
+    def __init__(self, channel: messages.Channel, page: SharedPage) -> None:
+        super().__init__(lambda: channel.send(messages.Connected()))
+        self._page = page
+
+    def confirmed_at(self) -> float:
+        return self._page.confirmed_at
+
+
+def serve_as_fork(loggers: Loggers, inheritance: Inheritance) -> NoReturn:
+    """Be a runner that the template has forked."""
+    serve(inheritance, reach_worker(inheritance), loggers, is_fork=True)
+
+
+def serve(
+    inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, *, is_fork: bool
+) -> NoReturn:
+    """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
+    # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
+    # are caught and not ignored, because a handler's programs would inherit SIG_IGN.
+    with signals.caught(lambda *_: None):
+        system.become_runner()
+        guard = Guard(inheritance, is_fork=is_fork)
+        guard.start()
+        around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
+        _prepare()
+        runner_started.send(BackWaveBackend, index=inheritance.number)
+        startup_context.remember(owns_process=True)
+        memory.freeze_startup_objects()
+        _Loop(inheritance, channel, guard, loggers, around).run()
+        slot_connections.take_back()
+        runner_stopping.send_robust(BackWaveBackend)
+        connections.close_all()
+        channel.close()
+        end_process(0, close_files=not is_fork)  # a fork's files are the worker's
+
+
+def _prepare() -> None:
+    connections.close_all()
+    separate_at_forks()
+    safeguards.install()
+    connection_created.connect(end_statements_with_client)
+
+
+class _Loop:
+    """Does for a runner what ``HandlerThreads`` does for a thread."""
+
+    def __init__(
+        self,
+        inheritance: Inheritance,
+        channel: messages.Channel,
+        guard: Guard,
+        loggers: Loggers,
+        around: tuple[hooks.Hook, ...],
+    ) -> None:
+        self._channel = channel
+        self._guard = guard
+        self._loggers = loggers
+        self._page = SharedPage(inheritance.page)
+        self._stack = inheritance.stack
+        self._execution: InsideExecution | None = None
+        self._unwinds = False
+        if system.UNWIND_SIGNAL is not None:
+            signal.signal(system.UNWIND_SIGNAL, self._unwind)
+        self._signals = SignalState(inheritance.stack)
+        self._permits = inheritance.permits
+        self._clean_up = CleanUp(self._restore_process)
+        self._around = around
+        self._context = base_context()
+        self._directory: str | None = None
+        with suppress(OSError):  # a deploy has deleted the directory
+            self._directory = os.getcwd()
+
+    def run(self) -> None:
+        self._channel.send(messages.Ready())
+        while isinstance(order := self._next_order(), messages.Run | messages.Disconnect):
+            if isinstance(order, messages.Disconnect):
+                shortage.stand_back(each.alias for each in in_use())
+                close_all()
+                continue
+            connect_retry.waited_for.add(order.using)
+            sessions.remember(order.marks_using, order.route)
+            if order.doubted_at > doubted_at():
+                doubt_older(order.doubted_at)
+            self._run_batch(order)
+
+    def _next_order(self) -> messages.Message | None:
+        if (order := self._channel.receive(IDLE_FOR)) is not None:
+            return order
+        slot_connections.close_idle()
+        leaked_connections.close_unused()
+        return self._channel.receive(None)
+
+    def _run_batch(self, order: messages.Run) -> None:
+        last = len(order.jobs) - 1
+        host = Host(order.worker, order.using, order.marks_using, self._around)
+        for number, (job, claimed_at) in enumerate(order.jobs):
+            if 0 < number == last:  # the worker can read the other reports while this job runs
+                batch_permits.take_no_more(self._permits)
+            execution = self._execution = InsideExecution(
+                job,
+                claimed_at,
+                host,
+                channel=self._channel,
+                page=self._page,
+                stop_timers=self._signals.stop_timers,
+            )
+            if order.keeps_logs:
+                execution.log = LogToWorker(job.key, self._channel)
+            end = self._attempt(execution)
+            # Take the next permit before the report. After it, the worker may give out those of its next
+            # batch.
+            may_go_on = number < last and not (end.spoiled or execution.ends_its_batch)
+            goes_on = may_go_on and batch_permits.take(self._permits)
+            if number < last and not goes_on:
+                batch_permits.take_no_more(self._permits)
+            execution.close()
+            self._execution = None
+            self._channel.send(end)
+            if not goes_on:
+                return
+
+    def _unwind(self, *_: object) -> None:
+        """Raise Stopped in the handler. The runner is doomed, so it kills itself when that has left it."""
+        if self._unwinds:
+            return
+        execution, self._unwinds = self._execution, True
+        if execution is None or not execution.may_be_interrupted:
+            assert system.STACK_SIGNAL is not None  # noqa: S101 - where there is a signal to unwind
+            signal.raise_signal(system.STACK_SIGNAL)
+            return
+        faulthandler.dump_traceback(self._stack, all_threads=False)
+        raise Stopped(execution.switch.reason or StopReason.TIMEOUT)
+
+    def _restore_process(self) -> None:
+        self._signals.restore()
+        if self._directory is not None:
+            with suppress(OSError):
+                os.chdir(self._directory)
+
+    def _attempt(self, execution: InsideExecution) -> messages.Ended:
+        name = execution.job.name
+        self._guard.switch = execution.switch
+        context = startup_context.current.for_job(self._context)
+        # Log handlers and error trackers may query: they come after the roll-back, and before the lending.
+        report = self._clean_up.run(execution, context, lend=False)
+        self._loggers.restore(lambda: [name])
+        error_tracked = context.run(execution.track_error, report)
+        self._clean_up.hygiene.lend()
+        self._guard.switch = None
+        return messages.Ended(
+            started_at=execution.started_at,
+            ended_at=clock.monotonic(),
+            outcome=report.outcome,
+            settled=report.settled,
+            tags=report.tags,
+            error_tracked=error_tracked,
+            spoiled=stray_loops.is_spoiled(),
+            step=execution.notes.step,
+            step_errors=execution.notes.step_errors,
+        )

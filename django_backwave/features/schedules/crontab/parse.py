@@ -1,0 +1,226 @@
+"""Reads a crontab line as people type it, and returns five plain fields.
+
+Plain fields have no ``H`` and no range that wraps, so cronsim and the workers of every release read them.
+"""
+
+import re
+from collections.abc import Iterator
+from datetime import datetime
+from hashlib import sha256
+from itertools import takewhile
+from typing import NamedTuple
+
+from cronsim import CronSim, CronSimError
+
+from django_backwave.core.bounds import RULE_LENGTH
+from django_backwave.core.user_input import cleaned
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.crontab.describe import MONTHS, WEEKDAYS
+from django_backwave.features.schedules.crontab.zones import zone_names
+
+
+class _Field(NamedTuple):
+    """``values`` is one round of the field. ``words`` are their names, if they have any."""
+
+    name: str
+    allowed: str
+    unit: str
+    values: range
+    words: tuple[str, ...] = ()
+
+
+_MINUTE = _Field("minute", "0 to 59", "minutes", range(60))
+_HOUR = _Field("hour", "0 to 23", "hours", range(24))
+_DAY = _Field("day of month", "1 to 31, L or LW", "days", range(1, 32))
+_MONTH = _Field("month", "1 to 12, or jan to dec", "months", range(1, 13), MONTHS)
+_WEEKDAY = _Field("day of week", "0 to 7, or sun to sat", "days", range(7), WEEKDAYS)
+_FIELDS = (_MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY)
+
+#: ``H`` chooses only among the days that every month has.
+_SURE_DAYS = range(1, 29)
+
+_SHORTHANDS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+_LONG_NAME = re.compile("|".join(MONTHS + WEEKDAYS).lower())
+_SHORT_NAME = "|".join(word[:3] for word in MONTHS + WEEKDAYS).lower()
+_RANGE = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9]\d*))?", re.ASCII)
+_SPREAD = re.compile(r"h(?:\((?P<first>\w+)-(?P<last>\w+)\))?(?:/(?P<step>0*[1-9]\d*))?", re.ASCII)
+
+
+def plain_fields(typed: str, name: str | None) -> str:
+    """Return a line in one spelling. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
+    plain = []
+    for place, (field, text) in enumerate(zip(_FIELDS, _split(typed), strict=True)):
+        plain.append(",".join(_plain_term(term, field, name) for term in text.split(",")))
+        if not _comes(["*"] * place + [plain[place]] + ["*"] * (4 - place)):
+            raise InvalidSchedule(
+                f"The {field.name} in {typed!r} is {text!r}, and must be {field.allowed}. You can also write "
+                "*, a list (1,3), a range (1-5), a step (*/2), H or H(1-5)."
+            )
+        # Releases have accepted a long step in the other fields, so there it only gets a warning.
+        if field in (_MINUTE, _HOUR) or plain[place] != text:
+            for problem in _long_step(text, field):
+                raise InvalidSchedule(" ".join(problem))
+    if not _comes(plain):
+        raise InvalidSchedule(f"There is no such date: {typed!r}. For the last day of a month write L.")
+    if len(line := " ".join(plain)) > RULE_LENGTH:
+        raise InvalidSchedule(
+            f"A time may have {RULE_LENGTH} characters, and written out this has {len(line):,}. Shorten it."
+        )
+    return line
+
+
+def long_steps(fields: str) -> Iterator[tuple[str, str]]:
+    """Yield a sentence and advice for each step that is longer than its field."""
+    for field, text in zip(_FIELDS, fields.split(), strict=True):
+        yield from _long_step(text, field)
+
+
+def parsed(fields: str) -> CronSim:
+    """Return cronsim's reading of plain fields."""
+    return CronSim(fields, datetime(2000, 1, 1))
+
+
+def _comes(fields: list[str]) -> bool:
+    try:
+        return next(parsed(" ".join(fields)), None) is not None
+    except CronSimError:
+        return False
+
+
+def _long_step(text: str, field: _Field) -> Iterator[tuple[str, str]]:
+    # "*/90" looks like every 90 minutes, and would mean every hour.
+    step, most = max(map(int, re.findall(r"/(\d+)", text)), default=1), len(field.values)
+    if step > most:
+        interval, typed = f"timedelta({field.unit}={step})", f"every {step} {field.unit}"
+        yield (
+            f"The {field.name} {text!r} does not mean every {step} {field.unit}: a step starts again with "
+            f"each round of its field, so it can be {most} at most.",
+            "Name the months, and let the job skip the years in between."
+            if field is _MONTH
+            else f"An interval, which counts in UTC, is {interval} in code, or {typed!r} in the admin.",
+        )
+
+
+def _split(typed: str) -> list[str]:
+    """Return the five fields. cronsim would read the first of six as seconds."""
+    if len(typed) > RULE_LENGTH:
+        raise InvalidSchedule(f"A time may have {RULE_LENGTH} characters, got {len(typed):,}. Use ranges.")
+    words = re.sub(r"\s*,\s*", ",", cleaned(typed)).split()
+    text = " ".join(words).lower()
+    if time := re.fullmatch(r"([01]?\d|2[0-3])[:.]([0-5]\d)", text):
+        raise InvalidSchedule(f"Write {typed!r} as minute and hour: {int(time[2])} {int(time[1])} * * *")
+    if text.startswith("@") and words[0].lower() not in _SHORTHANDS:
+        raise InvalidSchedule(f"There is no shorthand {typed!r}. There are: {', '.join(_SHORTHANDS)}.")
+    _refuse_additions(typed, words)
+    fields = _shortened(_SHORTHANDS.get(text, text)).split()
+    if len(fields) != len(_FIELDS):
+        advice = "For 7:00 every day write 0 7 * * *"
+        if text.startswith("every"):
+            advice = "For an interval give a timedelta."
+        elif len(fields) > len(_FIELDS):
+            advice = "Leave out seconds at the start and a year at the end, and write * for ?."
+        raise InvalidSchedule(
+            f"A time needs 5 fields, and {typed!r} has {len(fields)}. "
+            f"They are: {', '.join(field.name for field in _FIELDS)}. {advice}"
+        )
+    fields[4] = re.sub(r"(?<!sun)(?<!0)-sun", "-7", fields[4])  # stored rows spell sat-sun as sat-7
+    return fields
+
+
+def _shortened(text: str) -> str:
+    return _LONG_NAME.sub(lambda name: name[0][:3], text.lower())
+
+
+def _is_like_a_field(word: str) -> bool:
+    return not word.startswith("#") and bool(
+        re.fullmatch(rf"(?:[\d*?,/#()hlw-]|{_SHORT_NAME})+", _shortened(word))
+    )
+
+
+def _refuse_additions(typed: str, words: list[str]) -> None:
+    """Raise InvalidSchedule if a zone or a command was pasted together with the time."""
+    if not words:
+        return
+    if setting := re.fullmatch(r"(?:CRON_)?TZ=(.*)", words[0], re.IGNORECASE):
+        time, zone = words[1:], setting[1]
+    else:
+        shorthand = words[0].startswith("@")
+        time = words[:1] if shorthand else list(takewhile(_is_like_a_field, words))
+        rest = words[len(time) :]
+        if not rest or not (shorthand or len(time) == len(_FIELDS)):
+            return
+        zone = " ".join(rest).strip("()[]")
+        if zone.lower() not in map(str.lower, zone_names()):
+            raise InvalidSchedule(
+                f"{typed!r} goes on after its time with {' '.join(rest)!r}. A schedule runs a job, and "
+                f"takes no command, user or comment. Write only {' '.join(time)}"
+            )
+    raise InvalidSchedule(
+        f"{typed!r} includes a time zone. Give {zone!r} as the zone (tz), and as the time only "
+        f"{' '.join(time) or 'five fields.'}"
+    )
+
+
+def _plain_term(term: str, field: _Field, name: str | None) -> str:
+    """Write out ``H`` or a range that wraps. Any other term stays, also a wrong one."""
+    if not (found := _SPREAD.fullmatch(term) or _RANGE.fullmatch(term)):
+        return term
+    step, values = int(found["step"] or 1), list(_SURE_DAYS if field is _DAY else field.values)
+    if found["first"]:
+        first, last = _number(found["first"], field), _number(found["last"], field)
+        if first is None or last is None or (found.re is _RANGE and first <= last):
+            return term
+        values = _between(first, last, field)
+    if found.re is _RANGE:
+        return _written(values[::step], step, field)
+    if field is _DAY and max(values) not in _SURE_DAYS:
+        raise InvalidSchedule(f"In {term.upper()!r}, keep to the days 1 to 28, which every month has.")
+    if len(values) < step <= len(field.values):
+        raise InvalidSchedule(f"The step in {term.upper()!r} can be {len(values)} at most, like its range.")
+    if found["step"]:
+        return _written(values[_hash(name, field) % min(step, len(values)) :: step], step, field)
+    return _written([values[_hash(name, field) % len(values)]], step, field)
+
+
+def _number(text: str, field: _Field) -> int | None:
+    numbers = {word[:3].lower(): value for value, word in zip(field.values, field.words, strict=False)}
+    number = int(text) if text.isdigit() else numbers.get(text)
+    return number if number in field.values or (field is _WEEKDAY and number == 7) else None
+
+
+def _between(first: int, last: int, field: _Field) -> list[int]:
+    """Return the values of a range, which may go on past the field's end. Sunday is 0 in them, never 7."""
+    size, lowest = len(field.values), field.values[0]
+    numbers = range(first, last + 1 if first <= last else last + size + 1)
+    return list(dict.fromkeys((number - lowest) % size + lowest for number in numbers))
+
+
+def _hash(name: str | None, field: _Field) -> int:
+    """Return the number behind ``H``. It must never change: that would move everybody's schedules."""
+    if name is None:
+        raise InvalidSchedule("H stands for a value that follows from the schedule's name. Give name= too.")
+    return int.from_bytes(sha256(f"{field.name}:{name}".encode(errors="replace")).digest()[:8])
+
+
+def _written(values: list[int], step: int, field: _Field) -> str:
+    """Return evenly spaced values as one range, or as two if they wrap."""
+    terms = []
+    for run in (
+        [each for each in values if each >= values[0]],
+        [each for each in values if each < values[0]],
+    ):
+        words = [field.words[field.values.index(n)][:3].lower() if field.words else str(n) for n in run]
+        if len(words) > 1:
+            terms.append(f"{words[0]}-{words[-1]}" + (f"/{step}" if step > 1 else ""))
+        else:
+            terms += words
+    return ",".join(terms)

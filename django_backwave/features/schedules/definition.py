@@ -1,0 +1,365 @@
+"""Checks a schedule's definition, and builds the job of an occurrence."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS
+from django.db.models import Model
+
+from django_backwave import conf, system
+from django_backwave.base.ids import new_id
+from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
+from django_backwave.client.arguments.decode import rebuilt, rows_in
+from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.type_tags import Call, call_in, has_tags, read_call
+from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.client.payload import checked_word, shown
+from django_backwave.compat import AnyTask, Task
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.keys import LASTING, OnConflict, Window
+from django_backwave.core.user_input import nearest
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import InvalidJob, InvalidSchedule
+from django_backwave.features.schedules.crontab import stored_rule
+from django_backwave.features.schedules.decide import CODE, STORED, Row, ScheduleRule, key_of
+from django_backwave.features.schedules.occurrence import as_annotated
+
+#: Stands for an occurrence when a definition is checked.
+_SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
+
+#: The next instant with the same month, day, weekday and week.
+_SAME_CALENDAR = _SAMPLE.replace(year=2028)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """A task, its arguments, and the rule that says when it is enqueued."""
+
+    id: str
+    task: BackWaveTask
+    rule: ScheduleRule
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    occurrence: str | None
+    overlap: bool
+    catch_up: int
+
+    @property
+    def name(self) -> str:
+        """The schedule's name."""
+        return self.id.partition(":")[2]
+
+    @property
+    def shard(self) -> str | None:
+        """Where a declared schedule makes its jobs: in the shard that its task names, or the usual database.
+
+        The default is not the first shard: adding or reordering shards would move it, and lose its pause.
+        """
+        return (self.task.database or conf.usual_database()) if conf.shards() else None
+
+    @property
+    def one_at_a_time(self) -> bool:
+        """Whether its jobs get the schedule's key. A job with a key of its own keeps that."""
+        return not self.overlap and self.task.key is None
+
+    @property
+    def former_ids(self) -> list[str]:
+        """The ids that it had before its job was moved, if it has its job's name."""
+        return [CODE + each for each in self.task.aliases] if self.id == CODE + self.task.job_name else []
+
+    def upcoming(self, count: int = 5) -> list[datetime]:
+        """Return the next occurrences in the schedule's zone, without regard to a pause or an override."""
+        return next_times(self.rule, count)
+
+    def under(self, row: Row) -> Schedule:
+        """Return the schedule with its row's override, whose zone then applies to ``occurrence``."""
+        return replace(self, rule=stored_rule(row.override)) if row.override else self
+
+    def jobs_for(self, occurrences: Sequence[datetime], at: datetime) -> dict[datetime, NewJob]:
+        """Return the job of each occurrence that has not expired. Calls the key function and the hooks."""
+        task = self.task
+        if self.one_at_a_time:
+            key, occurrences = keys.FixedKey(self._own_key()), occurrences[-1:]
+            task = task.with_checked(key=key, unique_for=Window.UNFINISHED, on_conflict=OnConflict.RETURN)
+        jobs = {}
+        for occurrence in occurrences:
+            seconds = task.expires
+            expires = occurrence + timedelta(seconds=seconds) if isinstance(seconds, float | int) else None
+            if expires is None or expires > at:
+                # Tags that no longer fit make an unroutable job, unless a key or a lane needs their values.
+                needs_values = self.task.key or task.limit or task.turns or task.sequence
+                args, kwargs = self._values(occurrence) if needs_values else ([], {})
+                intent = keys.intent_of(task, args, kwargs)
+                jobs[occurrence] = NewJob(
+                    id=new_id(),
+                    payload=encode_call(task, self.args, self._kwargs_as_annotated(occurrence)).text,
+                    intent=intent and intent._replace(occurrence=occurrence.astimezone(self.rule.zone)),
+                    headers=hooks.headers_for(task),
+                    sequence=keys.sequence_of(task, args, kwargs),
+                    **task.shared_fields(),
+                    **lanes.fields_of(task, args, kwargs),
+                )._replace(expires=expires)
+        return jobs
+
+    def _own_key(self) -> str:
+        """Return the key of its jobs. A former name's key is used while an unfinished job has that."""
+        from django_backwave.store.reads import generations  # this module may load before the models
+
+        former = map(key_of, self.former_ids)
+        busy = (key for key in former if generations.is_unfinished_anywhere(key, using=jobs_database()))
+        return next(busy, key_of(self.id))
+
+    def _kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
+        if self.occurrence is None:
+            return self.kwargs
+        parameter, _, pattern = self.occurrence.partition(":")
+        local = self.rule.as_named(occurrence)
+        return {**self.kwargs, parameter: system.strftime(local, pattern) if pattern else local.isoformat()}
+
+    def _kwargs_as_annotated(self, occurrence: datetime) -> Mapping[str, Any]:
+        """Return what the handler gets. Keys and lanes are made of ``_kwargs``, so they keep its format."""
+        kwargs = self._kwargs(occurrence)
+        if self.occurrence is None:
+            return kwargs
+        parameter = self.occurrence.partition(":")[0]
+        value = as_annotated(self.task, parameter, kwargs[parameter], self.rule.as_named(occurrence))
+        return {**kwargs, parameter: value}
+
+    @property
+    def call(self) -> Call:
+        """Its arguments as they are stored, once it is ``checked``."""
+        args, kwargs = list(self.args), dict(self.kwargs)
+        return Call(args, kwargs, has_tags([args, kwargs]))
+
+    def _values(self, occurrence: datetime) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return an occurrence's arguments with values in place of tags. Raises InvalidArguments."""
+        call = rebuilt(self.task, self.call._replace(kwargs=dict(self._kwargs(occurrence))))
+        return call.args, call.kwargs
+
+    def to_row(self, at: datetime) -> Row:
+        """Return the row that stores this schedule."""
+        call = self.call.stored() | {"occurrence": self.occurrence}
+        return Row.new(self.id, self.rule, at)._replace(
+            job_name=self.task.job_name,
+            call=encode_json(call | {"schema": self.task.schema}),
+            overlap=self.overlap,
+            catch_up=self.catch_up,
+        )
+
+    @classmethod
+    def from_row(cls, row: Row) -> Schedule:
+        """Return a stored schedule. Arguments that no longer fit make an unroutable job, like any old one."""
+        task, call = storable(row.job_name or ""), call_of(row)
+        return cls(
+            id=row.id,
+            task=task.with_checked(schema=call["schema"]),
+            rule=stored_rule(row.in_force),
+            args=call["args"],
+            kwargs=call["kwargs"],
+            occurrence=call["occurrence"],
+            overlap=row.overlap,
+            catch_up=min(row.catch_up, MOST_OCCURRENCES),
+        )
+
+
+def call_of(row: Row) -> dict[str, Any]:
+    """Return the decoded call of a stored schedule. Raises InvalidSchedule if it was damaged by hand."""
+    try:
+        call: dict[str, Any] = read_call(decode_json(row.call or ""))
+    except (ValueError, RecursionError):
+        call = {}
+    match call:
+        case {"args": list(), "kwargs": dict(), "occurrence": str() | None, "schema": str() | None}:
+            return call
+    raise InvalidSchedule(f"The stored arguments of {row.name!r} are unreadable. Store the schedule again.")
+
+
+def storable_names() -> list[str]:
+    """Return the job names that a stored schedule may run: all that code registers, except our own."""
+    discovery.discover_if_possible()
+    tasks = registry.tasks()
+    return [task.job_name for task in tasks if not task.module_path.startswith("django_backwave.")]
+
+
+def storable(job_name: str) -> BackWaveTask:
+    """Return the task with this name or alias. The name is never imported."""
+    task = registry.resolve(job_name)
+    if task is None or task.module_path.startswith("django_backwave."):
+        meant = nearest(job_name[:NAME_LENGTH], storable_names())
+        advice = f"Did you mean {meant!r}?" if meant else "Define it with @job in an app's jobs.py."
+        raise InvalidSchedule(f"This code has no job named {shown(job_name)}. {advice}")
+    return task
+
+
+def next_times(rule: ScheduleRule, count: int) -> list[datetime]:
+    """Return the next occurrences of a rule, by the database's clock."""
+    from django_backwave.store.database import clock  # this module may load before the models
+
+    _check_count(count, "count")
+    return rule.upcoming(clock.read(jobs_database()), count)
+
+
+def task_to_schedule(task: AnyTask) -> BackWaveTask:
+    """Return a task as ours. Raises InvalidSchedule for anything else."""
+    if not isinstance(task, Task):
+        raise InvalidSchedule(f"A schedule needs a job, got {shown(task)}. Decorate the function with @job.")
+    return adopt(task)
+
+
+@contextmanager
+def naming(name: object) -> Iterator[None]:
+    """Put a schedule's name into the refusals of a block."""
+    try:
+        yield
+    except InvalidJob as error:
+        raise InvalidSchedule(f"Schedule {shown(name)}: {error}") from None
+
+
+def checked(schedule: Schedule) -> Schedule:
+    """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook."""
+    task, args, kwargs = schedule.task, schedule.args, schedule.kwargs
+    if not isinstance(args, list | tuple):
+        raise InvalidSchedule(f"args must be a list or a tuple, got {shown(args)}. For example: args=[7].")
+    if not isinstance(kwargs, Mapping):
+        raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {shown(kwargs)}.')
+    if task.run_after is not None or task.after:
+        raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after and after.")
+    # This doesn't ask the router, because a schedule may be declared before the models are loaded.
+    if task.database not in (None, *conf.shards(), conf.value("DATABASE") or DEFAULT_DB_ALIAS):
+        raise InvalidSchedule(f'{task.database!r} is no shard. List it in BACKWAVE["SHARDS"].')
+    if isinstance(task.expires, datetime):
+        raise InvalidSchedule("expires counts from each occurrence. Give seconds or a timedelta.")
+    _check_occurrence(schedule)
+    _check_overlap(schedule)
+    task.shared_fields()
+    if misfit := registry.binds(task, args, schedule._kwargs(_SAMPLE)):
+        takes = ", ".join(registry.parameters(task)) or "nothing"
+        raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")
+    encode_call(task, args, schedule._kwargs(_SAMPLE))
+    stored = call_in(encode_call(task, args, kwargs).text)
+    schedule = replace(schedule, args=stored.args, kwargs=stored.kwargs)
+    _check_key(schedule)
+    lanes.fields_of(task, *schedule._values(_SAMPLE))
+    keys.sequence_of(task, *schedule._values(_SAMPLE))
+    return schedule
+
+
+def sharded_rows(schedule: Schedule) -> list[Model]:
+    """Return the instances among a checked schedule's arguments, in a project with shards."""
+    return rows_in(schedule.task, schedule.call) if conf.shards() else []
+
+
+def check_shard(schedule: Schedule, using: str | None) -> None:
+    """Refuse or warn if the jobs of a checked schedule would run in another shard than its instances'."""
+    if using and (rows := sharded_rows(schedule)):
+        shard_choice.check_rows(schedule.task, rows, using)
+
+
+def _check_count(value: object, what: str) -> None:
+    if type(value) is not int or not 1 <= value <= MOST_OCCURRENCES:
+        advice = " To drop late occurrences, give the job using(expires=60)." if what == "catch_up" else ""
+        raise InvalidSchedule(
+            f"{what} must be a whole number from 1 to {MOST_OCCURRENCES:,}, got {shown(value)}.{advice}"
+        )
+
+
+def _check_occurrence(schedule: Schedule) -> None:
+    given: object = schedule.occurrence
+    if given is None:
+        return
+    if not (isinstance(given, str) and given.isprintable() and re.fullmatch(r"\w+(:.*%.*)?", given)):
+        raise InvalidSchedule(
+            'occurrence must name a parameter, as in "at", or a parameter and a strftime format, as in '
+            f'"day:%Y-%m-%d"; got {shown(given)}.'
+        )
+    parameter, _, pattern = given.partition(":")
+    try:
+        system.strftime(datetime(2000, 1, 1, tzinfo=UTC), pattern)
+    except ValueError:
+        raise InvalidSchedule(
+            f"This system's strftime doesn't know the format {shown(pattern)}. Use the codes that Python "
+            'documents, as in "day:%Y-%m-%d".'
+        ) from None
+    if parameter in schedule.kwargs:
+        raise InvalidSchedule(f"The parameter {parameter!r} gets the occurrence. Take it out of kwargs.")
+
+
+def _check_overlap(schedule: Schedule) -> None:
+    if not isinstance(schedule.overlap, bool):
+        raise InvalidSchedule(f"overlap must be True or False, got {shown(schedule.overlap)}.")
+    _check_count(schedule.catch_up, "catch_up")
+    if schedule.catch_up > 1 and schedule.one_at_a_time:
+        raise InvalidSchedule(
+            f"catch_up must be 1 if jobs run one at a time, got {schedule.catch_up}. Allow overlap, or give "
+            "the job a key of its own."
+        )
+
+
+def _check_key(schedule: Schedule) -> None:
+    """Refuse a key that would silently give the schedule one job, ever."""
+    task = schedule.task
+    if schedule.one_at_a_time or isinstance(task.key, keys.KeyFunction):
+        return
+    samples = (_SAMPLE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
+    first, second = (keys.intent_of(task, *schedule._values(each)) for each in samples)
+    only_once = task.unique_for in LASTING and task.on_conflict is not OnConflict.NEW_GENERATION
+    if first and first == second and only_once:
+        raise InvalidSchedule(
+            f"Every occurrence would have the key {shown(first.key)}, so the job would run only once. Make "
+            'the occurrence a part of the key, or give the job unique_for="unfinished".'
+        )
+
+
+def repeated_key(schedule: Schedule) -> str | None:
+    """Return a warning if a later occurrence would get a key that an earlier one's job still holds."""
+    task, window = schedule.task, schedule.task.unique_for
+    if not (schedule.occurrence and isinstance(task.key, keys.KeyFormat)):
+        return None
+    if task.on_conflict is OnConflict.NEW_GENERATION or window in (Window.UNFINISHED, Window.PENDING):
+        return None
+    seen, last = dict[str, datetime](), None
+    for at in _sample_times(schedule.rule):
+        key = task.key(task, *schedule._values(at))
+        first = seen.setdefault(key, at)
+        if (
+            key != last
+            and first != at
+            and (isinstance(window, Window) or window > (at - first).total_seconds())
+        ):
+            return (
+                f"The key {shown(key)} of the schedule {schedule.name!r} comes again later, and from then on "
+                f"its occurrences get no jobs: {schedule.occurrence!r} does not tell them apart."
+            )
+        last = key
+    return None
+
+
+def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
+    """Yield a rule's first occurrences, and then some hours, days, months and years apart."""
+    steps = (
+        [timedelta()] * 100 + [timedelta(hours=1)] * 30 + [timedelta(days=1)] * 35 + [timedelta(days=29)] * 14
+    )
+    at = _SAMPLE
+    for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
+        yield (at := rule.after(at + step))
+    yield rule.after(_SAME_CALENDAR)
+
+
+def check_schedule_name(name: Any) -> str:
+    """Return a name that a schedule can have; raise InvalidJob for any other."""
+    text = checked_word(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
+    if text != text.strip() or not text.isprintable() or text.startswith((CODE, STORED)):
+        raise InvalidJob(
+            f"The name must have no outer spaces or invisible characters, and not begin with {CODE!r} or "
+            f"{STORED!r}; got {shown(name)}. Remove them."
+        )
+    return text

@@ -1,0 +1,73 @@
+"""Finds the job for which an event is meant."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django_backwave.client import keys, registry
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.payload import check_key, shown
+from django_backwave.core.keys import WriteAliases
+from django_backwave.core.states import UNFINISHED
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Job
+from django_backwave.store.database import clock
+from django_backwave.store.enqueue.unique import key_owners
+from django_backwave.store.reads import generations, outbox
+
+
+class Keyed(NamedTuple):
+    """A job's key, and the rows that it is made of."""
+
+    key: str
+    owner: str | None = None
+    write_aliases: WriteAliases = ()
+
+
+def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
+    """Return the key of a call, of which only the arguments in the key need be given. Raises InvalidJob."""
+    if not isinstance(call, Mapping):
+        raise InvalidJob(f'for_call takes arguments by name, as in {{"order": order}}, got {shown(call)}.')
+    if task.key is None:
+        raise InvalidJob(f"{task.module_path} has no key, by which for_call could find a job. Pass its id.")
+    if not isinstance(task.key, keys.KeyFormat):
+        return Keyed(check_key(task.key(task, (), call), f"The key of {task.module_path}"))
+    whole = task.key.completed(task, call)
+    return Keyed(task.key(task, *whole), task.key.owner(task, *whole), task.key.write_aliases(task, *whole))
+
+
+def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
+    """Return the key's unfinished job, or else its newest, in whichever queue. The task's queue comes first.
+
+    An older generation may have been requeued, and then that is the one that waits.
+    """
+    found: list[Job] = []
+    for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.write_aliases):
+        for queue in generations.queues_of(key, using=using) | {task.queue_name}:
+            job = generations.unfinished(queue, key, using=using)
+            job = job or next(iter(generations.listed(queue, key, limit=1, using=using)), None)
+            if job and job.name in registry.names_of(task.job_name) and not _is_anothers(job, keyed, using):
+                found.append(job)
+    return max(
+        found,
+        key=lambda job: (job.state in UNFINISHED, job.queue == task.queue_name, job.enqueued_at),
+        default=None,
+    )
+
+
+def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
+    """Whether an enqueue for these rows would lead to another key than the job's."""
+    if not (row := keyed.owner and generations.row(job.queue, keyed.key, using=using)):
+        return False
+    claim = job.queue, keyed.key, keyed.owner, row.owner
+    [key] = key_owners.keys_for([claim], clock.read(using), using)
+    if keyed.write_aliases and (row := generations.row(job.queue, key, using=using)):
+        key = key_owners.routed_key(row, keyed.owner, keyed.write_aliases)
+    return bool(key != job.key)
+
+
+def by_id(job_id: UUID, using: str) -> Job | None:
+    """Return a job, or the one to which its enqueue through an outbox has led."""
+    found = generations.states_of([job_id], using=using)
+    found = found or generations.states_of([outbox.led_to(job_id, using=using)], using=using)
+    return next(iter(found.values()), None)

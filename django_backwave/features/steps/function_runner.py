@@ -1,0 +1,282 @@
+"""Runs the functions of steps, and decides whether an error is retried or is the step's failure."""
+
+import inspect
+import os
+import re
+from asyncio import CancelledError
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import copy_context
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from asgiref.sync import async_to_sync
+from django.db import DatabaseError, InterfaceError, connections
+
+from django_backwave import conf
+from django_backwave.client.declared_steps import Step
+from django_backwave.core.outcome import (
+    Failed,
+    Outcome,
+    Released,
+    cause_of,
+)
+from django_backwave.core.protocol import StopReason
+from django_backwave.core.steps import MOST_BYTES, StepRecord, causes_of, word_of
+from django_backwave.exceptions import (
+    InvalidOutput,
+    InvalidStep,
+    Retry,
+    Snooze,
+    StepFailed,
+    Stopped,
+    Suspended,
+)
+from django_backwave.features.steps import values
+from django_backwave.features.steps.attempt_state import Course, Ending, note, with_result
+from django_backwave.features.steps.caught_errors import last_failure, report_caught_step
+from django_backwave.store.database.errors import is_outage, reads_old_snapshot
+from django_backwave.store.settle.atomic import DatabaseBusy, LeaseGone
+from django_backwave.worker.running import outcomes, system_exit
+from django_backwave.worker.running.errors import alone, describe
+from django_backwave.worker.running.write_guard import Run, is_write
+
+_NO_LOOP = re.compile("no (current|running) event loop")
+
+
+class Failure(NamedTuple):
+    """A step's last error, and the job's failures before it."""
+
+    error: BaseException
+    outcome: Failed
+    failures: int
+
+
+class Functions:
+    """The steps of one attempt that have a function."""
+
+    def __init__(self, course: Course) -> None:
+        self._course, self._attempt, self._task, self._marks = (
+            course,
+            course.attempt,
+            course.task,
+            course.marks,
+        )
+        self._unreported: dict[str, BaseException] = {}
+        self._around: set[str] = set()  # the aliases that had a transaction when the step began
+        self.options = {str(each): each for each in course.task.steps if isinstance(each, Step)}
+        self.failures: dict[str, Failure] = {}
+        self.follows_failure = False  # the handler has met a failure, and no step has run since
+
+    def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
+        """Run a step's function within the step's own time-out and attempts, if it has any."""
+        attempt, marks, own = self._attempt, self._marks, self.options.get(word_of(step.name))
+        most = attempt.job.max_attempts
+        if own is not None and not step.detail.get("after_error"):
+            most = own.max_attempts or marks.max_attempts
+            # The job's row must allow one failure more, or a crash of the last try would dead-letter it.
+            if "max_attempts" not in step.detail or attempt.job.max_attempts <= most:
+                step = marks.write(step.noting(max_attempts=marks.max_attempts), max_attempts=most + 1)
+            elif attempt.job.failures >= most:
+                error = last_failure(attempt)
+                return self._failed_for_good(step, error, Failed(describe(error)))
+        # A requeue must see that this step has begun, or it would take back the failure that led here.
+        if self.follows_failure and step.name not in marks.known:
+            marks.write(step, advances=False)
+        if own is None or own.timeout is None:
+            return self._try(function, atomic, step, most)
+        attempt.time_step(own.timeout)
+        try:
+            done = self._try(function, atomic, step, most)
+        finally:
+            attempt.time_step(None)
+        if attempt.switch.reason is StopReason.TIMEOUT and attempt.deadline is attempt.step_deadline:
+            self._course.end(
+                Snooze(1), Released()
+            )  # it has finished after all, but a stop can't be taken back
+        return done
+
+    def _try(self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int) -> StepRecord:
+        marks, called, stored = self._marks, False, list[str]()
+
+        def work() -> StepRecord:
+            nonlocal called
+            called = True
+            with ExitStack() as stack:
+                for alias in self._around:
+                    stack.enter_context(self._only_reading(connections[alias]))
+                stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
+            marks.deleted.look()
+            return with_result(step, stored[0])
+
+        self._around = marks.other_transactions
+        try:
+            with self._recording_deletions_at_shutdown(step):
+                done = marks.write_with(work) if atomic else work()
+            self._refuse_open_transaction()
+        except DatabaseBusy as error:
+            # This may recur in each attempt, so it must count as a failure.
+            if reads_old_snapshot(error.__cause__ or error):
+                raise Retry(
+                    1,
+                    f"the atomic step {step.name!r} can't begin while a query is being read: on SQLite, "
+                    "loop over list(queryset), and not over iterator()",
+                ) from error
+            raise
+        except (InvalidOutput, InvalidStep, LeaseGone):
+            raise
+        except Exception as error:
+            if self._course.ending is not None or not called or (stored and is_outage(error)):
+                raise
+            return self._failed(step, error, most)
+        return done if atomic else marks.write(done)
+
+    @contextmanager
+    def _recording_deletions_at_shutdown(self, step: StepRecord) -> Iterator[None]:
+        """If a shutdown stops the step, record which arguments' rows it has deleted, so the job can go on."""
+        try:
+            yield
+        except (Stopped, CancelledError):
+            if self._attempt.switch.reason is StopReason.SHUTDOWN:
+                with suppress(DatabaseError, InterfaceError, LeaseGone):
+                    if self._marks.deleted.look() and self._marks.commits_at_once:
+                        self._marks.write(step, advances=False)
+            raise
+
+    def _called(self, function: Callable[[], Any]) -> Any:
+        pid = os.getpid()
+        try:
+            return function()
+        except SystemExit as error:
+            if os.getpid() != pid or not system_exit.counts_as_return(error, self._attempt.switch):
+                raise
+            return None
+        except RuntimeError as error:
+            if self._course.coroutine is None or not _NO_LOOP.search(str(error)):
+                raise
+            raise InvalidStep(
+                f"The function of the step {self._course.inside!r} is called in a thread, without an event "
+                "loop. Put gather(), shield() and create_task() into an `async def`, and pass that."
+            ) from error
+
+    def _awaited(self, value: Any, *, atomic: bool) -> Any:
+        if not inspect.isawaitable(value):
+            return value
+        if atomic:
+            getattr(value, "close", str)()
+            raise InvalidStep(
+                f"The atomic step {self._course.inside!r} got a coroutine. Give it a plain function."
+            )
+
+        async def wait() -> Any:
+            try:
+                return await value
+            except SystemExit as error:
+                if not system_exit.counts_as_return(error, self._attempt.switch):
+                    raise
+                return None
+
+        return async_to_sync(wait)()
+
+    def _stored(self, step: StepRecord, value: Any) -> str:
+        if self._course.ending is not None:  # the function has caught Suspended
+            raise Suspended
+        self._attempt.before_mark()
+        try:
+            return values.encode(self._task, value, max(MOST_BYTES, conf.size("MAX_OUTPUT")))
+        except Exception as error:  # a lazy value runs code that may raise anything
+            if is_outage(error):
+                raise
+            raise InvalidOutput(
+                f"{error} in the result of the step {step.name!r}. Return what a job takes as an argument, "
+                "or nothing. The step is not recorded, so a requeue calls its function again."
+            ) from error
+
+    @contextmanager
+    def _only_reading(self, connection: Any) -> Iterator[None]:
+        """Refuse a step that leaves anything to the commit of a transaction around it."""
+
+        def refuse() -> None:
+            self._course.refuse(
+                f"The step {self._course.inside!r} writes to {connection.alias!r} inside a transaction that "
+                "the handler has opened, or waits for its commit. A wait or a retry would roll that back, "
+                "and the step would stay done. Open the transaction inside the step's function."
+            )
+
+        def watch(run: Run, sql: Any, *rest: Any) -> Any:
+            if is_write(sql):
+                refuse()
+            return run(sql, *rest)
+
+        callbacks = len(connection.run_on_commit)
+        with connection.execute_wrapper(watch):
+            yield
+        if len(connection.run_on_commit) > callbacks:
+            refuse()
+
+    def _refuse_open_transaction(self) -> None:
+        if not self._marks.commits_at_once or self._marks.other_transactions - self._around:
+            self._course.refuse(
+                f"The step {self._course.inside!r} has left a transaction open. Use atomic() in a with "
+                "statement."
+            )
+
+    def _failed(self, step: StepRecord, error: Exception, most: int) -> StepRecord:
+        """Record a step's error if there will be no other try; or else end the attempt with it."""
+        job = self._attempt.job
+        note(error, f"In the step {step.name!r}.")
+        outcome = self._judge(error)
+        # A step that was told to stop may fail for that reason, as in its ``finally``.
+        stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
+        is_last, has_deleted = job.failures + 1 >= most, False
+        with suppress(DatabaseError, InterfaceError):
+            has_deleted = self._marks.deleted.look()
+        if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
+            # The step's effect may have begun. Mark it, so that code which drops the step holds the job back.
+            if (has_deleted or step.name not in self._marks.known) and self._marks.commits_at_once:
+                with suppress(DatabaseError, InterfaceError, LeaseGone):
+                    self._marks.write(step, advances=False)
+            if stop is None:
+                self._course.end(error, outcome)
+            stopped = Stopped(stop)
+            stopped.__cause__ = error
+            self._course.end(stopped)
+        self._refuse_open_transaction()
+        return self._failed_for_good(step, error, outcome)
+
+    def _failed_for_good(self, step: StepRecord, error: Exception, outcome: Failed) -> StepRecord:
+        failures = self._attempt.job.failures
+        step = step.noting(causes=causes_of(error), words=list(self._task.steps))
+        failed = self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
+        self.failures[step.name] = Failure(error, outcome, failures)
+        self._unreported[step.name] = error
+        return failed
+
+    def _judge(self, error: Exception) -> Outcome:
+        """Return what a step's error would make of the attempt."""
+        attempt, task = self._attempt, self._task
+        outcome = outcomes.of_error(attempt, task, error)
+        # An outage is retried whatever ``retry_on`` says. Otherwise a failover would fail each job in a step.
+        if isinstance(outcome, Failed) and is_outage(alone(error)):
+            outcome = replace(outcome, final=isinstance(alone(error), task.give_up_on))
+        outcome = outcomes.with_backoff(attempt, outcome, task)
+        attempt.error = None  # the handler may yet go on
+        return outcome
+
+    def report_caught(self) -> None:
+        """Report the failures of steps that the handler has caught.
+
+        Otherwise a bug in a step would go unnoticed: each job would take its fallback, such as a refund, and
+        succeed.
+        """
+        while self._unreported:
+            name, error = self._unreported.popitem()
+            copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
+
+    def not_caught(self, error: StepFailed) -> None:
+        """Record the step's own exception, so that filters and alerts find it."""
+        self._attempt.notes.step, self._course.ending = error.step, Ending(error)
+        self._unreported.pop(error.step, None)
+        if (failure := self.failures.pop(error.step, None)) is not None:
+            self._course.ending = Ending(failure.error, replace(failure.outcome, final=True))
+            self._attempt.count_from(failure.failures, self._attempt.job.max_attempts)

@@ -1,0 +1,140 @@
+"""Checks the jobs' database before a command begins."""
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+from django.core.management.base import CommandError
+from django.db import DatabaseError, connections
+
+from django_backwave.base.why_messages import listed
+from django_backwave.conf import jobs_database
+from django_backwave.logs import get_logger
+from django_backwave.monitoring.doctor_checks.schema import gaps, remedy_for_gaps
+from django_backwave.store.database import sqlite_memory
+from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.errors import is_full, lock_timed_out, one_line
+from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.running.heartbeat import is_one_database
+from django_backwave.worker import clock
+from django_backwave.worker.database import connect_retry, connect_timeout
+from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.sessions import LONGEST_STATEMENT, own_connection, survey
+
+logger = get_logger("worker")
+
+#: Seconds between two tries to start on a full server.
+TRY_EVERY = 1.0
+
+
+def usable_database(alias: str | None) -> str:
+    """Return the alias given, or that of the jobs' database, once it is known to have our tables.
+
+    Raises CommandError, with the remedy, for an unknown alias, a server out of reach, missing tables.
+    """
+    using = alias or jobs_database()
+    if using not in connections:
+        known = ", ".join(sorted(connections))
+        raise CommandError(f"There is no database {using!r} in DATABASES; there are: {known}.")
+    with _reaching(using):
+        lacking = gaps(using=using)
+    if lacking:
+        raise CommandError(f"Database {using!r} has no {listed(lacking)}. {remedy_for_gaps(using)}")
+    return using
+
+
+def wait_for_database(alias: str | None) -> None:
+    """Return when the database can be reached and has our tables, and say meanwhile what it lacks."""
+    using, said = alias or jobs_database(), ""
+    while using in connections:  # no wait mends a wrong alias
+        try:
+            usable_database(using)
+            return
+        except (CommandError, DatabaseError) as error:
+            if str(error) != said:
+                said = str(error)
+                sys.stderr.write(f"{said}\nWaiting for the database.\n")
+        connections[using].close()
+        time.sleep(1)
+
+
+def when_there_is_room[T](start: Callable[[], T], *, within: float) -> T:
+    """Call a part of a worker's start, again and again while the server is full, for so many seconds."""
+    connect_retry.install()  # which notices a full pooler
+    end, has_logged = clock.monotonic() + within, False
+    while True:
+        try:
+            with connect_timeout.of(connect_timeout.NONE):
+                return start()
+        except (CommandError, DatabaseError) as error:
+            refusal = error.__cause__ if isinstance(error, CommandError) else error
+            if refusal is None or not is_full(refusal) or clock.monotonic() >= end:
+                raise
+            if not has_logged:
+                line = "action=waiting_to_start error=%s: the worker starts when a connection is free"
+                logger.warning(line, one_line(refusal))
+            has_logged = True
+        connections.close_all()
+        time.sleep(TRY_EVERY)
+
+
+def workers_database(alias: str | None) -> str:
+    """Do what ``usable_database`` does, and make sure that a worker's own connections can work there."""
+    using = usable_database(alias)
+    sqlite_memory.wait_for_tables()
+    if not connections[using].in_atomic_block:
+        connections[using].close()
+    # Use a new thread, as the worker does: it doesn't inherit this thread's schema.
+    with _reaching(using), ThreadPoolExecutor(1) as thread:
+        lacking = thread.submit(_own_gaps, using).result()
+    if lacking:
+        raise CommandError(
+            f"The worker's own connections to database {using!r} find no {listed(lacking)}, though this "
+            "command's connection does: it has another schema. Keep the tables where a new connection finds "
+            "them. With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS."
+        )
+    return using
+
+
+def _own_gaps(using: str) -> list[str]:
+    survey(using)
+    own_connection(using, lease=2 * LONGEST_STATEMENT)
+    try:
+        return gaps(using=using)
+    finally:
+        drop_connection(using)
+
+
+@contextmanager
+def _reaching(using: str) -> Iterator[None]:
+    try:
+        with unless_silent(using):
+            yield
+    except DatabaseError as error:
+        remedy = ". End the process or the transaction that holds the lock." if lock_timed_out(error) else ""
+        raise CommandError(f"Database {using!r} cannot be reached: {one_line(error)}{remedy}") from error
+
+
+def handlers_database(using: str, *, name: str) -> str:
+    """Return the alias by which the project's code knows the database that an alias leads to.
+
+    That of the jobs' database, if both are one: a handler writes by it, so its transactions are there. Else
+    the alias itself. ``name``: a worker's name to find it out by. Raises CommandError if it cannot be asked.
+    """
+    code = jobs_database()
+    if code == using:
+        return using
+    try:
+        there = code in connections and not gaps(using=code)
+        return code if there and is_one_database(using, code, name=name) else using
+    except DatabaseError as error:
+        raise CommandError(
+            f"Handlers use database {code!r}, which cannot be reached: {one_line(error)}"
+        ) from error
+
+
+def other_databases(given: str | None) -> list[str]:
+    """Return the databases that are judged besides the jobs' own, unless ``--database`` names one."""
+    return [] if given else watched()[1:]

@@ -1,0 +1,185 @@
+"""Turns the verdicts into the overview's lines and badges: each cause once, and dead letters by error."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_backwave import conf
+from django_backwave.base.why_messages import visible
+from django_backwave.core.states import JobState
+from django_backwave.monitoring import rules
+from django_backwave.monitoring.findings import MOST_COUNTED, Concern
+from django_backwave.monitoring.reads import stuck_children
+from django_backwave.monitoring.reads.metrics import MOST_READ, Figures
+from django_backwave.store.reads.failures import is_class_name
+from django_backwave.store.reads.queues import Number
+
+#: The worst first.
+WORDS = {
+    "locked": gettext_lazy("locked"),
+    "given-up": gettext_lazy("dead letters"),
+    "held": gettext_lazy("held"),
+    "failing": gettext_lazy("failing"),
+    "late": gettext_lazy("late"),
+    "behind": gettext_lazy("behind"),
+    "blocked": gettext_lazy("blocked"),
+    "unserved": gettext_lazy("unserved"),
+    "silent": gettext_lazy("silent"),
+    "disputed": gettext_lazy("disputed"),
+    "paused": gettext_lazy("paused"),
+}
+
+_UNSERVED = ("unserved", "unserved-lane", "undeclared-limit")
+_BEHIND_A_JOB = ("behind-key", "behind-sequence")
+
+#: For a rule, those that name its cause better if they speak of the same queue, schedule or running job.
+_BETTER = {
+    "late": (*_UNSERVED, "unsent", "undelivered"),
+    "unsent": _UNSERVED,
+    "undelivered": _UNSERVED,
+    "behind-key": (*_UNSERVED, "late"),
+    "behind-sequence": (*_UNSERVED, "late", "behind-limit"),
+    "no-progress": ("late", "behind-limit", *_BEHIND_A_JOB, "schedule-blocked"),
+    "schedule-blocked": (
+        *_UNSERVED,
+        "late",
+        "behind-limit",
+        *_BEHIND_A_JOB,
+        "unserved-name",
+        "limit-stopped",
+    ),
+    "schedule-late": ("schedule-unserved",),
+}
+
+#: What is no news while no worker is alive.
+_NEEDS_A_WORKER = {
+    name
+    for name, rule in rules.RULES.items()
+    if rule.word in ("late", "behind", "blocked", "unserved", "silent")
+} - {"no-worker", "no-consumer", "consumer-stuck"}
+
+#: Takes a rule's name, and surrounds its check. It may suppress an error, so that the other rules go on.
+type RuleGuard = Callable[[str], AbstractContextManager[object]]
+
+
+def tone(word: str) -> str:
+    """Return the colour of a word's badge."""
+    return "warn" if word in ("silent", "disputed", "paused") else "bad"
+
+
+def concerns(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+    """Yield all that needs attention. After a time-out it yields what was found before."""
+    groups, found = list[Concern](), list[Concern]()
+    with guard("given-up"):
+        groups.extend(_given_up(figures))
+    subjects = {each.subject for each in groups}
+    try:
+        found.extend(judged(figures, guard))
+    finally:
+        yield from groups
+        yield from without_echoes(each for each in found if each.subject not in subjects)
+
+
+def judged(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+    """Yield what needs attention besides dead letters, also what only follows from something else."""
+    for name in rules.WATCHED:
+        if name != "given-up":
+            with guard(name):
+                yield from rules.judge(figures, [name])
+
+
+def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
+    """Leave out the concerns that only follow from another one."""
+    found = [each for each in concerns if not each.is_echo]
+    if any(each.rule == "no-worker" for each in found):
+        found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
+    about = {(each.rule, topic) for each in found for topic in _explained_topics(each)}
+    unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
+    return [
+        each
+        for each in _by_slots(found)
+        if not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
+        and not any((rule, topic) in about for rule in _BETTER.get(each.rule, ()) for topic in _topics(each))
+    ]
+
+
+def _by_slots(concerns: list[Concern]) -> Iterator[Concern]:
+    """Join the queues that wait for the same slots. One with thresholds of its own may page somebody."""
+    shared = defaultdict[object, list[Concern]](list)
+    for each in concerns:
+        if each.rule == "late" and each.blocker and not conf.thresholds_of(each.queue):
+            shared[each.blocker].append(each)
+    for each in concerns:
+        first, *others = same if each in (same := shared[each.blocker]) else [each]
+        if each is first and others:
+            more = _("These queues wait for the same slots: %(queues)s.")
+            names = ", ".join(visible(str(other.queue)) for other in others)
+            yield each._replace(text=f"{each.text} {more % {'queues': names}}")
+        elif each is first:
+            yield each
+
+
+def _topics(concern: Concern) -> Iterator[object]:
+    return filter(None, (concern.queue or concern.subject, concern.blocker))
+
+
+def _explained_topics(concern: Concern) -> Iterable[object]:
+    """Return the topics that a concern explains. A wait behind one job says nothing about its queue."""
+    return [concern.blocker] if concern.rule in _BEHIND_A_JOB else _topics(concern)
+
+
+def queue_words(figures: Figures) -> dict[str, list[str]]:
+    """Return the badges of each queue, the worst first. A pause and a lack of workers show at once."""
+    words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in figures.paused.queues})
+    unserved = (each for each in rules.found(figures, _UNSERVED) if not each.excused)
+    for each in without_echoes(each for each in (*unserved, *judged(figures)) if each.queue is not None):
+        words[str(each.queue)].add(each.word)
+    for queue in (queue for counts in figures.dead.values() for queue in counts.by_queue):
+        words[queue].add("given-up")
+    return {queue: [word for word in WORDS if word in its] for queue, its in words.items()}
+
+
+def group_query(name: str, error: str | None) -> dict[str, str]:
+    """Return the filters that select the given-up jobs of a group."""
+    if error is None:
+        return {"state": JobState.QUARANTINED.label, "job": name}
+    return {"state": JobState.DEAD_LETTERED.label, "job": name} | (
+        {"error": error} if is_class_name(error) else {}
+    )
+
+
+def _given_up(figures: Figures) -> Iterator[Concern]:
+    """Yield a line for each job and error in place of the rule's line for each queue."""
+    groups = sorted(figures.given_up.items(), key=lambda item: -len(item[1]))
+    for rank, ((name, error), ids) in enumerate(groups):
+        text = ngettext(
+            "%(number)s job of %(name)s was dead-lettered: %(error)s.",
+            "%(number)s jobs of %(name)s were dead-lettered: %(error)s.",
+            len(ids),
+        )
+        if error is None:
+            text = ngettext(
+                "%(number)s job of %(name)s was quarantined.",
+                "%(number)s jobs of %(name)s were quarantined.",
+                len(ids),
+            )
+        number = Number(value=len(ids), more=figures.more_given_up)
+        text %= {"number": number, "name": name, "error": error_label(error)}
+        if rank < MOST_COUNTED and figures.held_by_failures.by_queue:
+            held = stuck_children.count_descendants(
+                ids, have_failed=True, most=MOST_READ, using=figures.using
+            )
+            if held.value:
+                count = Number(value=held.value, more=held.more or number.more)
+                text += " " + _("Jobs that wait because of it: %(count)s.") % {"count": count}
+        concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))
+        yield concern._replace(subject=(name, error), rule="given-up", word="given-up", number=number)
+
+
+def error_label(error: str | None) -> str:
+    """Return a group's error for people."""
+    return _("quarantined") if error is None else error or _("unknown error")

@@ -1,0 +1,75 @@
+"""Selects and counts jobs for the admin's list, at a cost that does not grow with their number."""
+
+from typing import Any
+from uuid import UUID
+
+from django.db.models import Count, F, OuterRef, Q, QuerySet, Subquery
+
+from django_backwave.core.limits import lane_of
+from django_backwave.core.states import PENDING, JobState
+from django_backwave.models import Attempt, Job
+from django_backwave.models.fields import by_instant
+from django_backwave.store.common.pending_jobs import waiting_jobs
+from django_backwave.store.common.tags import tagged
+from django_backwave.store.reads.failures import error_path
+from django_backwave.store.reads.queues import Number
+
+#: The most jobs that are counted of a state, and the most that are searched for a user who may see only some.
+MOST_COUNTED, MOST_SEEN = 1_000, 5_000
+
+#: More pairs of queue and priority than this are not read one by one.
+MOST_TRACKS = 60
+
+#: The newest rows in which errors and tags are looked up.
+RECENT = 1_000
+
+
+def of_lane(lane: str) -> Q:
+    """Return the condition that a job is in a lane, ``limit/tenant``, or in any lane of a ``limit``."""
+    if "/" in lane:
+        return Q(lane=lane)
+    # "0" follows "/". Unlike LIKE, a range uses the index and minds the case on every database.
+    return Q(lane__gte=lane_of(lane), lane__lt=f"{lane}0")
+
+
+def first_waiting(where: Q, *, most: int, using: str) -> list[UUID]:
+    """Return the first waiting jobs in their index that meet a condition on queue and lane."""
+    jobs = waiting_jobs(using).filter(where)
+    return list(jobs.order_by("queue").values_list("pk", flat=True)[:most])
+
+
+def count(state: JobState, limited_to: QuerySet[Job] | None, *, using: str) -> Number:
+    """Count the jobs of a state, or those of them that are in ``limited_to``."""
+    jobs = _by_index(state, using)
+    if limited_to is None:
+        number, is_all = jobs[: MOST_COUNTED + 1].count(), True
+    else:
+        own = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])
+        found = jobs.annotate(own=own)[: MOST_SEEN + 1].aggregate(seen=Count("pk"), number=Count("own"))
+        number, is_all = found["number"], found["seen"] <= MOST_SEEN
+    return Number(value=min(number, MOST_COUNTED), more=number > MOST_COUNTED or not is_all)
+
+
+def _by_index(state: JobState, using: str) -> QuerySet[Job]:
+    """Return a state's jobs in the order of its index. Unordered, PostgreSQL may read the whole table."""
+    jobs = Job.objects.using(using).filter(state=state.value)
+    if state in PENDING:
+        return jobs.order_by("queue")
+    column = "finished_at" if state.is_terminal else "lease_expires_at"
+    return jobs.order_by(by_instant(column, descending=True))
+
+
+def recent_errors(visible: QuerySet[Job]) -> set[str]:
+    """Return the dotted error classes of the visible ones among the newest dead letters and attempts."""
+    dead: Any = _by_index(JobState.DEAD_LETTERED, visible.db)
+    attempts = Attempt.objects.using(visible.db).order_by("-pk")
+    ids = {*dead.values_list("pk", flat=True)[:RECENT]}
+    ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT] if error}
+    own = list(visible.filter(pk__in=ids).order_by().values_list("pk", flat=True))
+    last = Attempt.objects.using(visible.db).filter(job_id__in=own, number=F("job__attempt"))
+    return set(last.values_list(error_path(), flat=True)) - {""}
+
+
+def has_tag(visible: QuerySet[Job], key: str, value: str) -> bool:
+    """Whether one of the newest jobs with a tag is visible."""
+    return visible.filter(pk__in=tagged(key, value, limit=RECENT, using=visible.db)).exists()

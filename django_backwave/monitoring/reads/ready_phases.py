@@ -1,0 +1,134 @@
+"""Tells ready jobs apart as due, retrying or scheduled, and counts them at a bounded cost.
+
+The claim's index separates due jobs from later ones. No index separates retrying jobs from scheduled ones,
+so only the later jobs that come due first are examined. Retries are usually among them.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Case, CharField, OuterRef, Q, QuerySet, Subquery, Value, When
+from django.db.models.functions import Coalesce
+from django.db.models.lookups import Exact, IsNull
+
+from django_backwave.core.states import READY, AttemptOutcome, ReadyPhase
+from django_backwave.models import Attempt, Job
+from django_backwave.monitoring.reads import job_list
+from django_backwave.monitoring.reads.jit import without_jit
+from django_backwave.store.common.pending_jobs import ready_jobs
+from django_backwave.store.database import clock
+from django_backwave.store.reads import lookups
+from django_backwave.store.reads.queues import Number
+
+
+class _IndexRange(NamedTuple):
+    """Ready jobs in the order of the claim's index, how many to examine, and the phases they can be in."""
+
+    jobs: QuerySet[Job]
+    limit: int
+    phases: tuple[ReadyPhase, ...]
+
+
+def due_condition(phase: ReadyPhase, now: datetime) -> Q:
+    """Return the part of a phase's condition that the claim's index serves."""
+    return Q(due_at__lte=now) if phase is ReadyPhase.DUE else Q(due_at__gt=now)
+
+
+def retry_condition(phase: ReadyPhase) -> Q:
+    """Return the part of a phase's condition that no index serves."""
+    return Q() if phase is ReadyPhase.DUE else Q(Exact(_later_phase(), phase.value))
+
+
+def _later_phase() -> Case:
+    """Return what selects the phase of a ready job that is not due."""
+    last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
+    outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
+    retrying, scheduled = Value(ReadyPhase.RETRYING.value), Value(ReadyPhase.SCHEDULED.value)
+    return Case(
+        When(unroutable_since__isnull=False, then=retrying),
+        When(failures=0, then=scheduled),  # decides for most jobs, without reading their attempts
+        # A job keeps its earlier failures while it snoozes or sleeps in a step.
+        When(Exact(outcome, AttemptOutcome.SNOOZED.value), then=scheduled),
+        default=retrying,
+    )
+
+
+def _phase(now: datetime) -> Case:
+    return Case(When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)), default=_later_phase())
+
+
+def phases_of(jobs: Collection[Job], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
+    """Return the phase of each of these jobs that is ready."""
+    return phases_by_id([job.pk for job in jobs if job.state == READY], using=using, now=now)
+
+
+def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
+    """Return the phase of each job with one of these ids that is ready."""
+    if not ids:
+        return {}
+    # Only by primary key: with a condition on the state, SQLite would read the whole claim's index.
+    found = Job.objects.using(using).filter(pk__in=ids).order_by()
+    rows = found.values_list("pk", "state", _phase(now or clock.read(using)))
+    return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}
+
+
+def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyPhase, Number]:
+    """Count the ready jobs of each phase, or those of them that are in ``limited_to``."""
+    now = clock.read(using)
+    ranges = _index_ranges(now, is_limited=limited_to is not None, using=using)
+    examined, counts = Counter[int](), Counter[str]()
+    for position, phase, count in _count_ranges(ranges, now, limited_to, using=using):
+        examined[position] += count
+        counts[phase] += count
+    cut_off = [each for position, each in enumerate(ranges) if examined[position] > each.limit]
+    return {
+        phase: Number(
+            value=min(counts[phase], job_list.MOST_COUNTED),
+            more=counts[phase] > job_list.MOST_COUNTED or any(phase in each.phases for each in cut_off),
+        )
+        for phase in ReadyPhase
+    }
+
+
+def _index_ranges(now: datetime, *, is_limited: bool, using: str) -> list[_IndexRange]:
+    """Return two ranges per queue and priority, so that one backlog doesn't hide the jobs of another."""
+    tracks = lookups.ready_tracks(limit=job_list.MOST_TRACKS + 1, using=using)
+    if len(tracks) > job_list.MOST_TRACKS:
+        return [_IndexRange(ready_jobs(using).order_by("queue"), job_list.MOST_SEEN, tuple(ReadyPhase))]
+    ranges = []
+    for queue, priority in tracks:
+        jobs = ready_jobs(using).filter(queue=queue, priority=priority).order_by("due_at")
+        share = max(job_list.MOST_COUNTED, job_list.MOST_SEEN // len(tracks))
+        most_due = share if is_limited else job_list.MOST_COUNTED
+        ranges += [
+            _IndexRange(jobs.filter(due_at__lte=now), most_due, (ReadyPhase.DUE,)),
+            _IndexRange(jobs.filter(due_at__gt=now), share, (ReadyPhase.RETRYING, ReadyPhase.SCHEDULED)),
+        ]
+    return ranges
+
+
+def _count_ranges(
+    ranges: Sequence[_IndexRange], now: datetime, limited_to: QuerySet[Job] | None, *, using: str
+) -> list[tuple[int, str, int]]:
+    """Return rows of a range's position, a phase and a count. Hidden jobs have an empty phase."""
+    if not ranges:
+        return []
+    selects, params = [], list[Any]()
+    for position, each in enumerate(ranges):
+        # A constant lets the database read only the index.
+        phase: Any = Value(each.phases[0].value) if len(each.phases) == 1 else _phase(now)
+        if limited_to is not None:
+            visible = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])
+            phase = Case(When(IsNull(visible, False), then=phase), default=Value(""))
+        first = each.jobs.values(phase=phase)[: each.limit + 1]
+        sql, values = first.query.get_compiler(using).as_sql()
+        selects.append(f"SELECT {position}, phase, COUNT(*) FROM ({sql}) examined GROUP BY phase")
+        params += values
+    # The ORM can't make a union of sliced queries on SQLite.
+    with without_jit(using), connections[using].cursor() as cursor:
+        cursor.execute(" UNION ALL ".join(selects), params)
+        return list(cursor.fetchall())

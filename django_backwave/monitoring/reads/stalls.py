@@ -1,0 +1,181 @@
+"""Tells work that is busy from work that stands still. It reads nothing until a wait has become long."""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from functools import cached_property
+from uuid import UUID
+
+from django_backwave import conf
+from django_backwave.base.durations import seconds_between
+from django_backwave.core.limits import Gate
+from django_backwave.core.tally import minute_of
+from django_backwave.models import Lease, Worker
+from django_backwave.monitoring.reads import limits, progress
+from django_backwave.store.common.pending_jobs import priorities, ready_jobs, waiting_jobs
+from django_backwave.store.reads import lookups, tally
+
+#: The most running jobs that are read.
+MOST_RUNS = 10_000
+
+#: A job counts as moving until it has run for so many times the average of its name.
+USUAL = 2.0
+
+
+class Movement:
+    """Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
+
+    A running job is *stalled* if it has shown no progress for that long, and has taken far longer than usual.
+    Several running jobs move unless all are stalled, or most are stalled and have no timeout to end them: one
+    lively job must not hide nine that hang, and slow jobs among lively ones are no incident.
+    """
+
+    def __init__(self, at: datetime, using: str) -> None:
+        self._at, self._using = at, using
+        self._ends: dict[float, dict[str, tally.Work]] = {}
+
+    def of_queue(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
+        """Whether a queue moves, or only waits its turn under ``--strict``.
+
+        ``only_successes``: its jobs are put off again and again in an outage.
+        """
+        if waited <= conf.threshold("max_standstill", queue):
+            return True
+        if work := self._recent_work(queue):
+            return bool(work.done) or not only_successes
+        return (not only_successes and self._slots_move(queue)) or self.preferred_to(queue) is not None
+
+    def of_gate(self, gate: Gate, queue: str, waited: float) -> bool:
+        """Whether the jobs that pass a limit's gate move."""
+        most = conf.threshold("max_standstill", queue)
+        if waited <= most or any(self._at.timestamp() - each.fence / 1e6 <= most for each in gate.places):
+            return True
+        holders = [job_id for job_id in self._holders[gate.row.key] if job_id in self._running]
+        return self._most_move(holders, queue)
+
+    def of_job(self, job_id: UUID, queue: str) -> bool:
+        """Whether a running job moves."""
+        return job_id in self._running and self._most_move([job_id], queue)
+
+    def of_older_job(self, job_id: UUID, queue: str, waited: float) -> bool:
+        """Whether the job that a replacement waits for moves. Other rules judge one that doesn't run."""
+        return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung
+
+    def preferred_to(self, queue: str) -> str | None:
+        """Return a moving queue that ``--strict`` puts first, if all workers of this queue are strict."""
+        serving = [worker for worker in self._workers if worker.serves(queue)]
+        if not serving or not all(worker.queues_before(queue) for worker in serving):
+            return None
+        preferred = (self._preferred_by(worker, queue) for worker in serving)
+        return None if self._are_blocked(serving, queue) else next(filter(None, preferred), None)
+
+    @cached_property
+    def stalled(self) -> set[UUID]:
+        """The running jobs that are stalled by the threshold of their own queue."""
+        return {job.pk for job in self._running.values() if self._is_stalled(job.pk, job.queue)}
+
+    @cached_property
+    def _hung(self) -> set[UUID]:
+        """The stalled jobs without a timeout. One with a timeout has said how long it may take."""
+        return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
+
+    def _recent_work(self, queue: str) -> tally.Work | None:
+        """Return the attempts that have ended within the queue's ``max_standstill``, if there are any."""
+        if (most := conf.threshold("max_standstill", queue)) not in self._ends:
+            first_minute = int(max(0.0, self._at.timestamp() - most) // 60)
+            self._ends[most] = tally.by_queue(range(first_minute, minute_of(self._at) + 1), using=self._using)
+        return self._ends[most].get(queue)
+
+    def _slots_move(self, queue: str) -> bool:
+        """Whether one of a queue's jobs moves, and hung jobs of any queue don't hold most of its slots."""
+        own = {job.pk for job in self._running.values() if job.queue == queue}
+        if own <= self.stalled:
+            return False
+        serving = (worker for worker in self._workers if worker.serves(queue))
+        holders = own | {job.pk for worker in serving for job in self._running_by_worker[worker.name]}
+        return _is_at_most_half(len(holders & self._hung), len(holders))
+
+    def _preferred_by(self, worker: Worker, queue: str) -> str | None:
+        """Return an earlier queue that moves, and that keeps a strict worker too busy for this one."""
+        held = self._running_by_worker[worker.name]
+        is_full = not worker.free_slots(len(held))
+        for earlier in worker.queues_before(queue):
+            fills_slots = is_full and any(job.queue == earlier for job in held)
+            moves = self._recent_work(earlier) or self._slots_move(earlier)
+            if moves and (fills_slots or self._has_backlog(earlier)):
+                return earlier
+        return None
+
+    def _are_blocked(self, workers: Sequence[Worker], queue: str) -> bool:
+        """Whether strict workers hang, so that an earlier queue moves only because of other workers.
+
+        Slow jobs of the earlier queues belong to their batch, and count only if no slot is left.
+        """
+        blocked = of_earlier_queues = 0
+        for worker in workers:
+            stalled = [job for job in self._running_by_worker[worker.name] if job.pk in self.stalled]
+            blocked += len(stalled) + len(worker.unleased_handlers)
+            of_earlier_queues += sum(job.queue in worker.queues_before(queue) for job in stalled)
+        slots = sum(worker.concurrency for worker in workers)
+        return blocked >= slots or not _is_at_most_half(blocked - of_earlier_queues, slots)
+
+    def _has_backlog(self, queue: str) -> bool:
+        """Whether jobs wait for a slot. Short jobs keep a worker busy without its leases showing it."""
+        due = ready_jobs(self._using).filter(queue=queue, due_at__lte=self._at)
+        if any(due.filter(priority=each).exists() for each in priorities(queue, self._using)):
+            return True
+        return waiting_jobs(self._using).filter(queue=queue, lane__gt="").exists()
+
+    def _most_move(self, job_ids: Collection[UUID], queue: str) -> bool:
+        stalled = [job_id for job_id in job_ids if self._is_stalled(job_id, queue)]
+        hung = [job_id for job_id in stalled if not self._running[job_id].timeout_seconds]
+        return len(stalled) < len(job_ids) and _is_at_most_half(len(hung), len(job_ids))
+
+    def _is_stalled(self, job_id: UUID, queue: str) -> bool:
+        return self._quiet[job_id] > conf.threshold("max_standstill", queue)
+
+    @cached_property
+    def _workers(self) -> list[Worker]:
+        return lookups.live_workers(using=self._using, now=self._at)
+
+    @cached_property
+    def _running(self) -> dict[UUID, Lease]:
+        leases = Lease.objects.using(self._using).live(self._at).filter(started_at__isnull=False)
+        columns = "name", "queue", "worker", "started_at", "progress", "timeout_seconds"
+        jobs: Iterable[Lease] = leases.only(*columns)[:MOST_RUNS]
+        return {job.pk: job for job in jobs}
+
+    @cached_property
+    def _running_by_worker(self) -> defaultdict[str, list[Lease]]:
+        found = defaultdict(list)
+        for job in self._running.values():
+            found[job.worker].append(job)
+        return found
+
+    @cached_property
+    def _quiet(self) -> dict[UUID, float]:
+        """The seconds since each running job's last progress, or since its usual time was over."""
+        jobs = self._running.values()
+        usual = tally.mean_run_times({job.name for job in jobs}, using=self._using)
+        since_step = progress.seconds_since_step(list(self._running), self._at, using=self._using)
+        return {
+            job.pk: min(
+                seconds_between(job.started_at or self._at, self._at) - USUAL * usual.get(job.name, 0.0),
+                progress.seconds_since_report(job, self._at),
+                since_step.get(job.pk, math.inf),
+            )
+            for job in jobs
+        }
+
+    @cached_property
+    def _holders(self) -> defaultdict[str, list[UUID]]:
+        found = defaultdict(list)
+        for gate, job_id in limits.held(using=self._using).values_list("gate", "job_id")[:MOST_RUNS]:
+            if job_id is not None:
+                found[gate].append(job_id)
+        return found
+
+
+def _is_at_most_half(part: int, total: int) -> bool:
+    return 2 * part <= total

@@ -1,0 +1,97 @@
+"""What both ``why()`` and the rules of monitoring say of a wait, so that they can't disagree."""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
+from operator import attrgetter
+from typing import Any
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_backwave import conf
+from django_backwave.base.why_messages import reason
+from django_backwave.client import discovery
+from django_backwave.core import celery
+from django_backwave.core.bounds import LATE
+from django_backwave.core.bridge import DELIVER, PUBLISH
+from django_backwave.models import Job, Worker
+from django_backwave.models.fields import by_instant
+from django_backwave.monitoring.reads import progress
+from django_backwave.reasons import Reason
+from django_backwave.store.reads.pauses import age
+
+#: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
+#: for its limit, and whether a worker can run it is unknown until its next start.
+UNROUTABLE_IN_LANE = 30.0
+
+#: How many of the longest runs are examined for progress.
+MOST_RUNS = 1_000
+
+#: The wording for each of the package's own jobs that is put off, and so never due for long, in an outage.
+PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
+
+
+def is_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
+    """Whether a wait needs attention. ``moves``: what it waits behind is busy, and not stuck."""
+    is_stuck = not moves and waited > conf.threshold("max_standstill", queue)
+    return is_stuck or waited > conf.threshold("max_due_age", queue)
+
+
+def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
+    """Say why none of the live workers can run a job."""
+    serving = [each for each in workers if each.serves(queue)]
+    if not serving:
+        return reason("queue-unserved", queue=queue)
+    if any(name in each.names for each in serving):
+        return None
+    elsewhere = any(name in each.names for each in workers)
+    return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
+
+
+def slots_busy(
+    workers: Sequence[Worker], leases: Sequence[Any], at: datetime, *, stalled: Collection[UUID] = ()
+) -> Reason | None:
+    """Say that these workers have no free slot, and which job has kept its slot longest.
+
+    The ``stalled`` jobs come first, because the advice is to restart the named job's worker.
+    """
+    held = Counter(each.worker for each in leases)
+    if any(each.free_slots(held[each.name]) for each in workers):
+        return None
+    slots, names = sum(each.concurrency for each in workers), {each.name for each in workers}
+    started = [each for each in leases if each.worker in names and each.started_at is not None]
+    if not started:
+        return reason("slots-busy", slots=slots)
+    started.sort(key=attrgetter("started_at"))
+    job = next((each for each in started if each.id in stalled), started[0])
+    wording = "slots-busy/by" if job is started[0] else "slots-busy/stalled"
+    return reason(wording, slots=slots, job=str(job.id), name=job.name, seconds=age(job.started_at, at))
+
+
+def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
+    """Say of the running jobs that no time-out will end for how long each has shown no progress."""
+    rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
+    rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress")
+    unlimited = [
+        job
+        for job in rows.order_by(by_instant("started_at"))[:MOST_RUNS]
+        # The row of a Celery task lacks its time limit.
+        if job.started_at and (job.schema != celery.SCHEMA or discovery.task_of(job.name).timeout is None)
+    ]
+    since_step = progress.seconds_since_step([job.pk for job in unlimited], at, using=jobs.db)
+    for job in unlimited:
+        seconds = min(progress.seconds_since_report(job, at), since_step.get(job.pk, math.inf))
+        yield job, reason("no-progress", job=str(job.pk), name=job.name, worker=job.worker, seconds=seconds)
+
+
+def unleased(workers: Sequence[Worker]) -> list[Reason]:
+    """Name the handlers that have kept a slot for long after their attempts ended, the longest first."""
+    found = [
+        reason("slot-kept", worker=worker.name, job=each.job, name=each.name, seconds=each.seconds)
+        for worker in workers
+        for each in worker.unleased_handlers
+        if each.seconds > LATE
+    ]
+    return sorted(found, key=lambda each: -each.values["seconds"])

@@ -1,0 +1,67 @@
+"""Release of what a worker holds without knowing it: claims whose reply was lost."""
+
+from collections.abc import Collection
+from datetime import datetime
+
+from django.db.models import Case, F, When
+from django.db.models.lookups import IsNull
+
+from django_backwave.core.outcome import Decision, under_cancel
+from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job, Lease
+from django_backwave.models.lease import LeaseQuerySet
+from django_backwave.store import fence
+from django_backwave.store.common import end_columns
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import skip_locked, writing
+
+
+def release_unknown(
+    known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
+) -> list[AttemptKey]:
+    """Hand back every job that this worker holds except for the known attempts; return those handed back.
+
+    Call this only while the worker has no claim under way. It counts no failure, and skips locked rows, which
+    ``holds_unknown`` finds. A job whose cancel was requested becomes CANCELLED.
+    """
+    with writing(using):
+        # Ordered like the index of leases. A worker's connection avoids sorts, and for any other order it
+        # would read all jobs.
+        leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
+        rows = skip_locked(leases, using=using).values_list(
+            "pk", "attempt", IsNull(F("cancel_requested_at"), False)
+        )
+        held = {
+            AttemptKey(pk, attempt): under_cancel(_BACK) if asked else _BACK for pk, attempt, asked in rows
+        }
+        released = [
+            key for key in held if key not in known and _hand_back(key, held[key], worker, using, now)
+        ]
+        if released:
+            notify.wake({notify.ANYWHERE}, using=using)
+        return released
+
+
+def holds_unknown(
+    known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
+) -> bool:
+    """Whether this worker holds a live lease of an attempt that it does not know."""
+    leases: LeaseQuerySet = Lease.objects.using(using)
+    held = leases.held_by(worker).live(clock.instant(using, now)).values_list("pk", "attempt")
+    return any(AttemptKey(*row) not in known for row in held)
+
+
+#: ``failures`` is a dummy: ``_hand_back`` keeps the row's own count.
+_BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
+
+
+def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
+    kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
+    values = end_columns.decided(decision, clock.read(using, now), using) | kept
+    # A start is on record only if a failover has lost the outcome of an attempt that did run.
+    values["unstarted"] = Case(When(started_at=None, then=Job.one_more_unstarted()), default="unstarted")
+    count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
+    failpoint("release: row written")
+    return count

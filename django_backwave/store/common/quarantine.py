@@ -1,0 +1,133 @@
+"""Quarantines jobs that hold unreadable values, so that one such row can't stop its whole queue.
+
+Workers don't look for them until a read has failed. The job's cause keeps the old values, and readable ones
+replace them, so that operators can see the job and requeue it.
+"""
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial, wraps
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Case, F, Field, FloatField, Func, IntegerField, Max, Q, When
+from django.db.models.expressions import RawSQL
+
+from django_backwave.base.internal_signals import GivenUp, given_up
+from django_backwave.core.states import PENDING, RUNNING, JobState
+from django_backwave.logs import get_logger
+from django_backwave.models import Attempt, Job
+from django_backwave.models.fields import EncodedJSON, InstantField, JSONTextField
+from django_backwave.models.readable import Unreadable, at_risk, is_unreadable
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.reactions import react
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import writing
+
+logger = get_logger("store")
+
+#: How many jobs are quarantined before a read is retried, and how many characters of a value a cause quotes.
+SLICE, SHOWN = 100, 100
+
+
+def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
+    """Decorate a store function: if it fails on unreadable jobs, quarantine them and call it again.
+
+    The function must open its own transaction, if it needs one. Its keyword arguments ``using``, ``now`` and
+    ``dead`` (the name of a worker whose process has ended) are also passed to ``set_aside``.
+    """
+
+    @wraps(read)
+    def reading(*args: P.args, **options: P.kwargs) -> Read:
+        while True:
+            try:
+                return read(*args, **options)
+            except Exception as error:
+                where: Any = {name: options[name] for name in ("dead", "using", "now") if name in options}
+                if not is_unreadable(error) or not set_aside(**where):
+                    raise
+
+    return reading
+
+
+class Row(NamedTuple):
+    """An unreadable job. ``address`` finds it even if its id is malformed; ``texts`` has the bad values."""
+
+    address: Any
+    id: str
+    texts: dict[Any, str]
+
+
+def find(where: Q, limit: int, *, using: str) -> list[Row]:
+    """Return up to ``limit`` unreadable jobs that match a condition."""
+    fields = at_risk(Job._meta.concrete_fields, using)
+    if not fields:
+        return []
+    kind = "BLOB" if connections[using].vendor == "sqlite" else "CHAR"
+    raw = partial(Func, template=f"CAST(%(expressions)s AS {kind})", output_field=Field())
+    bad = [Case(When(Unreadable(field.name), then=raw(field.name))) for field in fields]
+    jobs = _addressed(using).filter(where, Unreadable(*(field.name for field in fields)))
+    return [
+        Row(
+            address,
+            _text(id),
+            {key: _text(it) for key, it in zip(fields, values, strict=True) if it is not None},
+        )
+        for address, id, *values in jobs.values_list("address", raw("id"), *bad)[:limit]
+    ]
+
+
+def _addressed(using: str) -> Any:
+    address = RawSQL("rowid", ()) if connections[using].vendor == "sqlite" else F("pk")
+    return Job.objects.using(using).annotate(address=address)
+
+
+def _text(value: object) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def set_aside(*, dead: str | None = None, using: str, now: datetime | None = None) -> int:
+    """Quarantine some unreadable jobs that no live attempt holds, and return how many.
+
+    Finished jobs are left alone, unless their id is malformed: such a row gets a new id.
+    """
+    at = clock.read(using, now)
+    lost = Q(lease_expires_at__lte=at) | (Q(worker=dead) if dead else Q())
+    free = Q(state__in=PENDING) | Q(lost, state=RUNNING)
+    if at_risk([Job._meta.pk], using):
+        free |= Q(Unreadable("id"))
+    return sum(_quarantine(row, free, at, using) for row in find(free, SLICE, using=using))
+
+
+def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
+    old = ", ".join(f"{field.name} ({text[:SHOWN]!a})" for field, text in row.texts.items())
+    values = {field.name: _instead(field, row, at, using) for field in row.texts}
+    values |= {"worker": "", "lease_expires_at": None}
+    values |= end_columns.ended(
+        JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using
+    )
+    with writing(using):
+        count: int = _addressed(using).filter(free, address=row.address).update(**values)
+        if count:
+            react([values.get("id") or UUID(row.id)], using=using, now=at)
+    if count:
+        columns = ",".join(field.name for field in row.texts)
+        logger.warning("action=set_aside job=%s columns=%s: they cannot be read", row.id, columns)
+        job = GivenUp(id=str(row.id), name="a job", outcome="unreadable", cause=f"cannot read {columns}")
+        given_up.send_robust(None, job=job)
+    return count
+
+
+def _instead(field: Any, row: Row, at: datetime, using: str) -> Any:
+    """Return the value that replaces an unreadable one."""
+    if field.name == "attempt" and Job._meta.pk not in row.texts:
+        # The fence needs the number never to fall below a recorded one.
+        return Attempt.objects.using(using).filter(job_id=row.id).aggregate(last=Max("number"))["last"] or 0
+    if field.null or field.has_default():
+        return field.get_default()
+    if isinstance(field, InstantField):
+        return at
+    if isinstance(field, IntegerField | FloatField):
+        return 0
+    return EncodedJSON(row.texts[field]) if isinstance(field, JSONTextField) else row.texts[field]

@@ -1,0 +1,75 @@
+"""Enqueues the reactions to dead letters, in the transaction that gives the jobs up.
+
+A job's own reaction stands in its row, because the worker that gives it up may not have its code.
+"""
+
+from collections.abc import Collection
+from datetime import datetime
+from uuid import UUID
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.models import Case, TextField, When
+from django.utils.module_loading import import_string
+
+from django_backwave import conf
+from django_backwave.base.ids import new_id
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.work import IS_REACTION, NewJob, from_json
+from django_backwave.logs import get_logger
+from django_backwave.models import Job
+from django_backwave.models.readable import Unreadable, at_risk
+from django_backwave.store.common.tags import insert_tags
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import failpoint
+
+logger = get_logger("store")
+
+
+def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> None:
+    """Enqueue the reactions of jobs that this transaction has just dead-lettered or quarantined."""
+    if not job_ids:
+        return
+    dead = Job.objects.using(using).filter(pk__in=job_ids).exclude(reaction=IS_REACTION)
+    # An unreadable value must cost neither the outcome nor the alarm.
+    own, headers = (
+        Case(When(Unreadable(name), then=None), default=Job.as_stored(name), output_field=TextField())
+        if at_risk([Job._meta.get_field(name)], using)
+        else Job.as_stored(name)
+        for name in ("reaction", "headers")
+    )
+    new = [
+        job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=sent_along)
+        for pk, text, sent_along in dead.values_list("pk", own, headers)
+        for job in _reactions(pk, text)
+    ]
+    if new:
+        at = clock.read(using, now)
+        Job.objects.using(using).bulk_create(Job(**Job.values_of(job, at)) for job in new)
+        insert_tags({job.id: job.tags for job in new}, using=using)
+        failpoint("react: jobs written")
+        notify.wake({job.queue for job in new}, using=using)
+
+
+def _reactions(job_id: UUID, own: str | None) -> list[NewJob]:
+    """Return the project's reaction and the job's own, but one job name only once."""
+    found = {}
+    for source in (for_all, lambda: own):
+        try:
+            if text := source():
+                job = from_json(new_id(), decode_json(text))
+                found[job.name] = job
+        except Exception:  # or no sweep would ever get past this job
+            logger.exception("action=reaction_failed job=%s: its reaction can't be read", job_id)
+    return list(found.values())
+
+
+def for_all() -> str | None:
+    """Return the reaction that the settings name, as a row would store it. Raises ImproperlyConfigured."""
+    path = conf.value("ON_DEAD_LETTER")
+    try:
+        return None if path is None else str(import_string(path).as_reaction())
+    except Exception as error:  # whatever the module does when it is imported
+        raise ImproperlyConfigured(
+            f"BACKWAVE['ON_DEAD_LETTER'] must be the dotted path of a job that takes a job's id, got "
+            f"{path!r}: {error}"
+        ) from error

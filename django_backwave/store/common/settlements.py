@@ -1,0 +1,161 @@
+"""Turns a report into the job's new columns, its attempt row and its tags."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from enum import Enum, auto
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Case, Value, When
+from django.db.models.functions import Coalesce
+
+from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.core.outcome import Cancelled, Decision, Released, Snoozed, Unroutable, decide
+from django_backwave.core.protocol import Report
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Attempt, Job
+from django_backwave.models.fields import EncodedJSON, InstantField
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.tags import insert_tags, trim_tags
+from django_backwave.store.database import clock
+from django_backwave.store.database.bulk_insert import insert_columns
+from django_backwave.store.database.expressions import ValueByKey
+from django_backwave.store.database.failpoint import failpoint
+
+
+class Settlement(NamedTuple):
+    """What a settle writes for one report. The engine overrides ``decision`` if a cancel was requested.
+
+    ``recorded``: whether the attempt gets a row in the job's history. ``progress`` is JSON text.
+    ``unstarted``: whether it ended before its handler's start and without a failure, and so gets no number.
+    """
+
+    key: AttemptKey
+    report: Report
+    decision: Decision
+    recorded: bool
+    tags: tuple[tuple[str, str], ...]
+    progress: str | None
+    unstarted: bool = False
+    receives: bool = False  # the job begins to wait for an event
+
+    @property
+    def job_id(self) -> UUID:
+        """The job's id. This is faster than ``key.job_id``, which builds a new UUID each time."""
+        return self.report.job.job_id
+
+    @property
+    def started_at(self) -> datetime | None:
+        """When the handler started, by the database's clock."""
+        after = self.report.started_after
+        return None if after is None else clock.after(self.report.job.claimed_at, after)
+
+    def bare(self) -> Settlement:
+        """Return a copy without attempt row, tags and progress, for when the database refuses those."""
+        return self._replace(recorded=False, tags=(), progress=None)
+
+
+def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
+    """Decide what to write for a report."""
+    job, outcome = report.job, report.outcome
+    decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
+    if job.unroutable_for is not None and report.withdrawn:
+        # The job was released before the worker looked for its handler, so it stays unroutable.
+        decision = decision._replace(unroutable=True)
+    recorded = decision.recorded or report.started_after is not None
+    unstarted = report.started_after is None and isinstance(outcome, Released | Unroutable | Cancelled)
+    receives = isinstance(outcome, Snoozed) and outcome.receives
+    return Settlement(job.key, report, decision, recorded, report.tags, report.progress, unstarted, receives)
+
+
+class CompletionResult(Enum):
+    """What came of an atomic job's fenced UPDATE."""
+
+    STALE = auto()  # the fence refused
+    DONE = auto()
+    HAS_CHILDREN = auto()  # done, and it has children to unblock
+
+
+class _AttemptRow(NamedTuple):
+    """The columns of an ``Attempt``. A batch of these is inserted without a model instance for each."""
+
+    job_id: UUID
+    number: int
+    start_number: int
+    worker: str
+    started_at: datetime | None
+    finished_at: datetime
+    outcome: str
+    error_class: str = ""
+    message: str = ""
+    traceback: str = ""
+
+    @classmethod
+    def of(cls, settlement: Settlement, worker: str, at: datetime) -> _AttemptRow:
+        error, outcome = settlement.decision.error, settlement.decision.outcome.value
+        texts = (error.class_path, error.message, error.traceback) if error else ()
+        numbers = settlement.key.attempt, 0 if settlement.unstarted else settlement.report.job.start_number
+        return cls(settlement.job_id, *numbers, worker, settlement.started_at, at, outcome, *texts)
+
+
+def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
+    """Keep the newest ``KEPT_ATTEMPTS`` attempts of jobs that have had more claims than that."""
+    for key in keys:
+        if key.attempt > KEPT_ATTEMPTS:
+            attempts = Attempt.objects.using(using).filter(job_id=key.job_id)
+            numbers = attempts.order_by("-number").values_list("number", flat=True)
+            oldest_kept = numbers[KEPT_ATTEMPTS - 1 : KEPT_ATTEMPTS].first()
+            if oldest_kept is not None:
+                attempts.filter(number__lt=oldest_kept).delete()
+
+
+def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
+    """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
+    decision = group[0].decision
+    now = Value(at, output_field=InstantField())
+    # A limited job may have waited for its limit, and was not late for that.
+    first_due = Coalesce("first_due_at", Case(When(lane=None, then="due_at"), default=now))
+    values = {
+        "first_due_at": first_due if decision.stays_late else None,  # first: MySQL would read the new due_at
+        **end_columns.decided(decision, at, using),
+        "output": _output(group[0]),
+        "unroutable_since": Coalesce("unroutable_since", now) if decision.unroutable else None,
+    }
+    if decision.keeps_cause:
+        del values["cause"]
+    if group[0].unstarted:
+        values["unstarted"] = Job.one_more_unstarted()
+    starts = {each.job_id: started for each in group if (started := each.started_at) is not None}
+    if starts:
+        values["started_at"] = ValueByKey("started_at", starts)
+    if any(each.decision.output != decision.output for each in group):
+        values["output"] = ValueByKey("output", {each.job_id: _output(each) for each in group})
+    if group[0].progress is not None:
+        values["progress"] = EncodedJSON(group[0].progress)
+    return values
+
+
+def _output(settlement: Settlement) -> EncodedJSON | None:
+    return None if settlement.decision.output is None else EncodedJSON(settlement.decision.output)
+
+
+def write_history(
+    matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
+) -> None:
+    """Insert the attempts and tags of settlements that passed the fence. ``stage`` names the failpoints."""
+    rows = [_AttemptRow.of(each, worker, at) for each in matched if each.recorded]
+    if rows:
+        insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
+    failpoint(f"{stage}: history written")
+    insert_tags({each.job_id: each.tags for each in matched if each.tags}, using=using)
+    failpoint(f"{stage}: tags written")
+    trim(matched, {settlement.key for settlement in matched}, using=using)
+
+
+def trim(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
+    """Delete the oldest attempts and tags of jobs that have too many, which takes more than one attempt."""
+    trim_attempts(matched, using=using)
+    tagged = (settlement for settlement in settlements if settlement.tags and settlement.key in matched)
+    trim_tags([settlement.job_id for settlement in tagged if settlement.key.attempt > 1], using=using)

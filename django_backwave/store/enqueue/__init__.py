@@ -1,0 +1,1 @@
+"""Inserts jobs in the caller's transaction (G1). Start at ``enqueue.py``."""

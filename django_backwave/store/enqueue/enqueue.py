@@ -1,0 +1,236 @@
+"""Enqueue: plain inserts on the jobs' connection, in whatever transaction the caller has open (G1)."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django.db import connections
+
+from django_backwave import conf
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core import work
+from django_backwave.core.states import READY, WAITING
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import ForeignTransaction, InvalidJob
+from django_backwave.models import Job, Tag
+from django_backwave.store import sequences
+from django_backwave.store.common.tags import insert_tags
+from django_backwave.store.database import clock, compiled, notify
+from django_backwave.store.database.compiled import Statement, inserting
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import Moved, is_postgres, writing
+from django_backwave.store.database.open_transactions import caller_has_transaction
+from django_backwave.store.database.transactions import (
+    calling_back,
+    committing,
+    dispose_statement,
+)
+from django_backwave.store.engines import engine
+from django_backwave.store.latches import add
+
+#: The most rows in one INSERT of ``insert_many``, and the most characters of payloads and headers; a larger
+#: job gets an INSERT of its own. By default MariaDB accepts 16 MB, and a character may have four bytes.
+BATCH, BATCH_TEXT = 2000, 2**21
+
+
+class Written(NamedTuple):
+    """Jobs with the state in which they were inserted, and when that was: by the database's clock, in UTC."""
+
+    jobs: Sequence[NewJob]
+    at: datetime
+
+
+def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datetime:
+    """Insert a job and return when it was enqueued, by the database's clock, in UTC.
+
+    Raises ForeignTransaction before any SQL if the caller's transaction is on another alias only, and
+    InvalidJob if the job would expire before it is due. Commits nothing of the caller's: the job exists if
+    and only if the caller's transaction commits.
+    """
+    return _alone(_write_one, job, now, using)
+
+
+def add_one(job: NewJob, *, using: str) -> None:
+    """Do what ``insert_one`` does, but don't ask when that was: that takes time."""
+    _alone(_send_one, job, None, using)
+
+
+def _alone[Result](writer: Callable[..., Result], job: NewJob, now: datetime | None, using: str) -> Result:
+    refuse_foreign_transaction(using)
+    at = _time_for([job], using, now)
+    # Except on PostgreSQL, tags need a second statement. No claim may see the job without them.
+    with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
+        try:
+            return writer(job, at, wakes=now is None, using=using)
+        except BaseException as error:
+            dispose_statement(error, using)
+            raise
+
+
+def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> datetime:
+    """Insert jobs, all or none, and return when they were enqueued."""
+    refuse_foreign_transaction(using)
+    at = _time_for(jobs, using, now)
+    with committing(using, savepoint=False):
+        return write(jobs, at, wakes=now is None, using=using).at
+
+
+def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
+    """Insert jobs at the ends of their sequences, all or none. The caller's transaction stays usable."""
+    refuse_foreign_transaction(using)
+    with writing(using):
+        # A requeue restores the order by ``enqueued_at``, so the clock is read after any wait for the lock.
+        if _needs_clock_first(jobs):
+            sequences.lock((job.sequence for job in jobs), using=using)
+        return write(jobs, _time_for(jobs, using, now), wakes=True, using=using)
+
+
+def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
+    """Insert jobs that come after the same parents, all or none.
+
+    Raises InvalidJob for a parent that does not exist. The caller's transaction stays usable in any case.
+    """
+    refuse_foreign_transaction(using)
+    at = _time_for(jobs, using, now)
+    # Moved means that a parent was claimed while we locked it. That is rare, so first try without the inner
+    # savepoint that recovers from it.
+    with suppress(Moved), writing(using):
+        return write(jobs, at, wakes=True, savepoint=False, using=using)
+    with writing(using):
+        return write(jobs, at, wakes=True, using=using)
+
+
+def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.When:
+    """Return when jobs are enqueued, and raise InvalidJob if one would expire before it is due.
+
+    Several jobs share one reading of the clock, so that they come due in the order given.
+    """
+    if not _needs_clock_first(jobs):
+        return clock.for_insert(using, now)
+    at = clock.read(using, now)
+    refuse_never_due(jobs, at)
+    return at
+
+
+def _needs_clock_first(jobs: Sequence[NewJob]) -> bool:
+    """Whether the time of an enqueue must be known before its INSERT."""
+    return len(jobs) != 1 or bool(jobs[0].run_after and isinstance(jobs[0].expires, float | int))
+
+
+def write(
+    jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, savepoint: bool = True, using: str
+) -> Written:
+    """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
+
+    ``wakes``: whether to wake idle workers for those that are due. For several jobs ``at`` must be a
+    datetime. Without ``savepoint`` this raises Moved if a parent is claimed while it is being locked.
+    """
+    if jobs and jobs[0].after and add.for_new(jobs, savepoint=savepoint, using=using):
+        jobs = [job._replace(state=WAITING, lane=None) for job in jobs]
+    if any(job.sequence for job in jobs):
+        jobs = sequences.append(jobs, using=using)
+    if len(jobs) == 1 or not isinstance(at, datetime):
+        [job] = jobs
+        return Written(jobs, _write_one(job, at, wakes=wakes, using=using))
+    for batch in _batches(jobs):
+        engine(using).insert(batch, at, using)
+    failpoint("enqueue: row written")
+    insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
+    if wakes:
+        wake(jobs, using=using)
+    return Written(jobs, at)
+
+
+def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
+    """Insert a job, and return when that was."""
+    # No RETURNING if the instant is known: an error in fetching it would make a committed job look failed.
+    returned = _send_one(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
+    return at if isinstance(at, datetime) else to_utc(returned[0][0])
+
+
+def _send_one(job: NewJob, at: clock.When, *, wakes: bool, returns: bool = False, using: str) -> Any:
+    """Insert a job with its tags and its notification. ``returns``: a row with its ``enqueued_at``."""
+    tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
+    news = notify.payloads_for(job.queue, job.lane, using=using) if wakes and _is_due(job) else (None, None)
+    returned = _insert(Job.values_of(job, at), tags, *news, returns=returns, using=using)
+    failpoint("enqueue: row written")
+    return returned
+
+
+@compiled.once
+def _insert(
+    values: dict[str, Any],
+    tags: list[dict[str, Any]],
+    queue: str | None,
+    details: str | None,
+    *,
+    returns: bool,
+    using: str,
+) -> Statement:
+    job = Job(**values)
+    if queue is not None:
+        job.enqueued_at = notify.NotifyingInstant(queue, details, job.enqueued_at)
+    insert = inserting([job], returning=["enqueued_at"] if returns else [], using=using)
+    return insert.along_with(inserting([Tag(**tag) for tag in tags], using=using), using=using)
+
+
+def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
+    """Yield jobs as many at a time as one INSERT takes."""
+    first = size = 0
+    for number, job in enumerate(jobs):
+        text = len(job.payload) + len(job.headers or "")
+        size += text
+        if first < number and (size > BATCH_TEXT or number - first == BATCH):
+            yield jobs[first:number]
+            first, size = number, text
+    if jobs:
+        yield jobs[first:]
+
+
+def wake(jobs: Iterable[NewJob], *, using: str) -> None:
+    """Wake idle workers for those jobs that are due at once."""
+    notify.wake({job.queue for job in jobs if _is_due(job)}, using=using)
+
+
+def _is_due(job: NewJob) -> bool:
+    return job.run_after is None and (job.state == READY or bool(job.lane))
+
+
+def work_of(job: NewJob, at: datetime) -> dict[str, Any]:
+    """Return the columns that say what a job does, when and how."""
+    return {name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY}
+
+
+def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
+    """Raise InvalidJob if a job that is enqueued at this instant would expire before it is due."""
+    for job in jobs:
+        # An expiry that is an instant was checked before.
+        if (
+            job.run_after
+            and isinstance(job.expires, float | int)
+            and clock.after(at, job.expires) <= job.run_after
+        ):
+            raise InvalidJob(
+                f"expires of {job.name} counts from the enqueue, and is over before run_after: the job never "
+                f"runs; got {job.expires:g} seconds. Give an instant that is later than run_after."
+            )
+
+
+def refuse_foreign_transaction(using: str) -> None:
+    """Raise ForeignTransaction if a transaction is open on other aliases but not on the jobs'.
+
+    An ``on_commit`` callback of a transaction on the jobs' alias may enqueue: it belongs to that transaction.
+    """
+    if caller_has_transaction(connections[using]):
+        return
+    others = [each.alias for each in connections.all(initialized_only=True) if caller_has_transaction(each)]
+    is_refused = others and not conf.value("ALLOW_SEPARATE_TRANSACTION")
+    if is_refused and using not in calling_back(only_after_commit=True):
+        raise ForeignTransaction(
+            f"A transaction is open on {others[0]!r}, but jobs are stored on {using!r}: the job would "
+            f"be committed even if your transaction rolls back. Open transaction.atomic(using={using!r}) "
+            f"as well, write using(outbox={others[0]!r}) for a job or using={others[0]!r} for a message, "
+            'store jobs in that database (BACKWAVE["DATABASE"] or a router), or set '
+            'BACKWAVE["ALLOW_SEPARATE_TRANSACTION"] to give up the guarantee.'
+        )

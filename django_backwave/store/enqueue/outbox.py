@@ -1,0 +1,37 @@
+"""Writes deliveries whose order matters to an outbox, in the caller's transaction (G18).
+
+A delivery's ``enqueued_at`` is read while the key of its job is locked. So for one key these instants rise in
+the order of the commits, whatever the callers' clocks say.
+"""
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from django_backwave.core.bridge import DELIVER, OUTBOX
+from django_backwave.core.states import JobState
+from django_backwave.core.work import NewJob
+from django_backwave.models import Key
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import NOBODY, writing
+from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, write
+from django_backwave.store.enqueue.unique import keys
+
+
+def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
+    """Insert the deliveries of jobs that have keys or parents, and return when that was."""
+    refuse_foreign_transaction(using)
+    with writing(using):
+        if jobs[0].intent:
+            _lock_keys(jobs, clock.read(using), using)
+        return write(carriers, clock.read(using), wakes=True, using=using).at
+
+
+def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
+    """Make other enqueues of these jobs' keys into an outbox wait until the open transaction ends.
+
+    The rows are only there to be locked, so they look like keys that a prune may delete at once.
+    """
+    names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
+    over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}
+    same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": NOBODY, **over}
+    keys.lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)

@@ -1,0 +1,201 @@
+"""Reads the generations of locked keys, and locks those that wait to run."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import datetime
+from itertools import batched
+from time import sleep
+from typing import NamedTuple
+from uuid import UUID
+
+from django.db import OperationalError, connections
+from django.db.models import Exists, F, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import Exact
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.keys import Standing
+from django_backwave.core.outcome import DONE_CAUSE
+from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.models import Attempt, Job, Key
+from django_backwave.store.common.tags import any_tag
+from django_backwave.store.database import compiled
+from django_backwave.store.database.cluster import compares_writes
+from django_backwave.store.database.compiled import Statement, loading, selecting
+from django_backwave.store.database.locking import NOBODY, Moved, skip_locked, undone_if_moved, waiting
+
+#: Keys or jobs per statement.
+BATCH = 400
+
+#: Seconds between two looks at a job that somebody else has locked, where no wait for it is possible.
+PAUSES = tuple(0.002 * 2**n for n in range(10))
+
+
+class Generation(NamedTuple):
+    """A generation. ``new``: its place among the jobs that this batch adds, if it is of them.
+
+    ``late``: it waits, and has expired: no claim will ever run it. ``job``: its row, if all of that was read.
+    Work that an operator has done by hand has the ``state`` SUCCEEDED.
+    """
+
+    job_id: UUID
+    number: int
+    name: str
+    enqueued_at: datetime
+    standing: Standing
+    state: JobState = JobState.READY
+    new: int | None = None
+    late: bool = False
+    job: Job | None = None
+    due_at: datetime | None = None
+    expires_at: datetime | None = None
+
+    @classmethod
+    def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
+        """Return the generation in a row. ``started``: whether any attempt has started."""
+        state, standing = state_of_work(job), Standing.STARTED
+        if state in TERMINAL:
+            standing = Standing.SETTLED
+        elif state in PENDING and not started:
+            standing = Standing.PENDING
+        late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
+        number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
+        due_at, expires_at = (each and to_utc(each) for each in (job.due_at, job.expires_at))
+        return cls(
+            job.pk,
+            number,
+            job.name,
+            enqueued_at,
+            standing,
+            state,
+            late=late,
+            due_at=due_at,
+            expires_at=expires_at,
+        )
+
+
+def state_of_work(job: Job) -> JobState:
+    """Return a job's state as its key counts it: work that was done by hand has succeeded."""
+    is_done = job.state == JobState.CANCELLED and job.cause.startswith(DONE_CAUSE)
+    return JobState.SUCCEEDED if is_done else JobState(job.state)
+
+
+def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:
+    """Return the condition that a row is of one of these queues and keys."""
+    keys: defaultdict[str, list[str]] = defaultdict(list)
+    for queue, key in pairs:
+        keys[queue].append(key)
+    either = Q(pk__in=())
+    for queue in keys:
+        either |= Q(queue=queue, key__in=keys[queue])
+    return either
+
+
+def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Generation]]:
+    """Return the unfinished generations of keys and the last one, newest first, by the key's id.
+
+    One whose job has been pruned is left out.
+    """
+    if not rows:
+        return {}
+    if len(rows) == 1 and (only := _only_generation(rows[0], at, using)):
+        return {rows[0].pk: [only]}
+    # An attempt that outlived its worker may have started without a heartbeat recording that.
+    begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
+    begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
+    found: defaultdict[tuple[str, str | None], dict[UUID, Generation]] = defaultdict(dict)
+    for batch in batched(rows, BATCH):
+        jobs = Job.objects.using(using).annotate(begun_before=begun_before)
+        jobs = jobs.defer("payload", "output", "headers", "progress")
+        # Each by an index of its own: together they would read all that is kept of a key.
+        last = jobs.filter(pk__in=[row.job_id for row in batch])
+        either = of_keys((row.queue, row.key) for row in batch)
+        for job in jobs.filter(either, state__in=UNFINISHED).union(last, all=True):
+            begun_now = job.started_at is not None or job.begun_before
+            found[job.queue, job.key][job.pk] = Generation.of(job, at, started=begun_now)
+    return {
+        row.pk: sorted(found[row.queue, row.key].values(), key=lambda generation: -generation.number)
+        for row in rows
+    }
+
+
+def _only_generation(row: Key, at: datetime, using: str) -> Generation | None:
+    """Return a key's last generation with its whole job, if that row says all there is to know."""
+    for job in _last_without_others(row.job_id, row.queue, row.key, using=using):
+        started = job.started_at is not None
+        # Of a job that waits again, only its attempts tell whether it has started.
+        is_known = started or job.attempt == 0 or job.state not in PENDING
+        if is_known and (job.queue, job.key) == (row.queue, row.key):
+            return Generation.of(job, at, started=started)._replace(job=job)
+    return None
+
+
+@compiled.once
+def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
+    jobs = Job.objects.using(using).filter(queue=queue, key=key)
+    # Not EXISTS: for a key with many generations PostgreSQL would expect an early match, and walk the table.
+    others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id).values(n=Func("pk", function="COUNT"))
+    last = Job.objects.using(using).filter(Exact(Subquery(others, IntegerField()), 0), pk=job_id)
+    return loading(last.readable().annotate(a_tag=any_tag()))
+
+
+def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
+    """Lock jobs that wait to run; False if one does not any more, and then none that runs is locked.
+
+    PostgreSQL keeps a row locked that turned out to be RUNNING after a wait for it, until a rollback. Without
+    a ``savepoint`` this raises Moved, and the caller must roll back.
+    """
+    return all(_hold_these(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH))
+
+
+def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
+    if connections[using].vendor == "mysql":
+        if (held := _hold_asking(job_ids, using)) and compares_writes(using):
+            _write_unchanged(job_ids, using)
+        return held
+    with undone_if_moved(using, savepoint=savepoint):
+        if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
+            raise Moved
+        return True
+    return False
+
+
+def _write_unchanged(job_ids: Sequence[UUID], using: str) -> None:
+    """Make a claim on another node conflict with our transaction: our lock doesn't reach that node.
+
+    An UPDATE that changes nothing is not replicated, so change a column and change it back.
+    """
+    for step in (1, -1):
+        Job.objects.using(using).filter(pk__in=job_ids).update(failures=F("failures") + step)
+
+
+def _pending(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(pk__in=job_ids, state__in=PENDING).order_by("pk")
+
+
+@compiled.once
+def _lock_pending(job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]], using: str) -> Statement:
+    return selecting(how(_pending(job_ids, using), using=using).values_list("pk"))
+
+
+def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
+    """Lock them without waiting: after a wait MySQL keeps the lock, even if the savepoint is rolled back.
+
+    Whoever holds the job longer than it takes to ask is no claim, and is waited for anyway.
+    """
+    ids, count = [*job_ids, NOBODY], len(job_ids)
+    for pause in PAUSES:
+        if len(_lock_pending(ids, how=skip_locked, using=using)) == count:
+            return True
+        if _pending(ids, using).count() < count:
+            return False
+        sleep(pause)
+    if len(_lock_pending(ids, how=waiting, using=using)) == count:
+        return True
+    if _pending(ids, using).count() == count:
+        raise OperationalError(
+            "This transaction reads an old snapshot, in which a job with this key has not begun, and it has. "
+            "Leave isolation_level as Django sets it, READ COMMITTED, or run the transaction again."
+        )
+    return False

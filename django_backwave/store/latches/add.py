@@ -1,0 +1,307 @@
+"""The callers' side of latches: an enqueue and a requeue shut them, and "run now" opens them."""
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from itertools import batched, product
+from typing import Any
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_backwave import conf
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.states import (
+    CANCELLED,
+    PENDING,
+    READY,
+    REQUEUEABLE,
+    SUCCEEDED,
+    TERMINAL,
+    UNFINISHED,
+    WAITING,
+)
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Job, Key, Latch
+from django_backwave.store.common import pruned_outcomes
+from django_backwave.store.database import compiled, held_keys
+from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import (
+    NOBODY,
+    Moved,
+    is_postgres,
+    skip_locked,
+    undone_if_moved,
+    waiting,
+)
+from django_backwave.store.engines import engine
+from django_backwave.store.latches import find_shard, pin_parents, queries
+
+#: The id of the key of each job that has one.
+type KeyIds = dict[UUID, UUID]
+
+#: Up to this many latches are written along with their parents' flags. More go quicker as arrays.
+FEW = 8
+
+
+def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
+    """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
+
+    A parent that can't be locked now gets fresh latches, and a worker's sweep sets its ``latching`` later.
+    Raises InvalidJob for a parent that does not exist, unless it is in ``ended_parents``, and Moved as
+    ``_lock`` does. The caller must roll back then.
+    """
+    first, child_ids = children[0], [child.id for child in children]
+    ended = dict(first.ended_parents)
+    states, key_ids = _read_parents(first.name, [each for each in first.after if each.id not in ended], using)
+    pending = [id for id, state in states.items() if state in PENDING]
+    locked = _lock_free_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
+    if ended or len(locked) < len(states):
+        return _latch_to_any(first, child_ids, states, locked, using)
+    # Locked parents can neither end nor be pruned.
+    if len(states) * len(children) <= FEW:
+        pairs = product(states, child_ids)
+        latches = [
+            {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
+        ]
+        _flag_some(list(locked), latches, using=using)
+    else:
+        _flag(locked, using)
+        engine(using).insert_latches(
+            [(id, None, None) for id in states], child_ids, str(first.if_failed), using
+        )
+    failpoint("enqueue: latches written")
+    return True
+
+
+def _latch_to_any(
+    first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], locked: Collection[UUID], using: str
+) -> bool:
+    """Do what ``for_new`` does where some parents run, have ended, or are locked by somebody else."""
+    _flag(locked, using)
+    if first.if_failed == IfFailed.RUN_ANYWAY:
+        states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
+    opened = {id: state for id, state in states.items() if opens(first.if_failed, state)}
+    opened |= dict(first.ended_parents)
+    given = dict.fromkeys(parent.id for parent in first.after)
+    parents = [
+        (id, opened[id], None) if id in opened else (id, None, id not in locked or None) for id in given
+    ]
+    engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
+    pin_parents.pin(given.keys() - locked, using=using)
+    failpoint("enqueue: latches written")
+    # A parent that has succeeded since it was read may have met the pruner before it was pinned.
+    fresh = {id for id, _, is_fresh in parents if is_fresh}
+    later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
+    missed = {id for id, state in later.items() if state == SUCCEEDED}
+    ended = {id: state for id, state in (states | later).items() if state in TERMINAL}
+    pin_parents.wait_for_pruner(ended, using=using)
+    # This raises for one that has been pruned just now.
+    _read_parents(first.name, [parent for parent in first.after if parent.id in ended], using)
+    for some, batch in product(batched(missed, queries.BATCH), batched(child_ids, queries.BATCH)):
+        change(queries.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
+    return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
+
+
+def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dict[UUID, int], KeyIds]:
+    """Return each parent's state in the order given, which the ids of the latches then keep, and its key."""
+    # A delivery has the id of its job, but succeeds before that runs. So only a delivery may wait for one.
+    states, key_ids = _read([parent.id for parent in parents], using, deliveries=name == DELIVER)
+    states |= _remembered([parent for parent in parents if parent.id not in states], name, using)
+    for parent in parents:
+        if parent.id not in states:
+            find_shard.refuse(name, [parent.id], using=using)
+            away = "is in a shard that is away, or " if conf.shards() else ""
+            raise InvalidJob(
+                f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
+                f"have: it {away}is still in an outbox, was pruned, rolled back, or not committed yet. "
+                "Leave it out of after only if it has ended. After a job in an outbox, use the same outbox."
+            )
+    return {parent.id: states[parent.id] for parent in parents}, key_ids
+
+
+def _read(ids: Collection[UUID], using: str, *, deliveries: bool = True) -> tuple[dict[UUID, int], KeyIds]:
+    named = (row for batch in batched(ids, queries.BATCH) for row in _with_keys(batch, using=using))
+    found = [row for name, *row in named if deliveries or name != DELIVER]
+    key_ids = {id: Key.id_of(queue, key) for id, _, queue, key in found if key is not None}
+    return {id: state for id, state, _, _ in found}, key_ids
+
+
+@compiled.once
+def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
+    jobs = Job.objects.using(using).filter(pk__in=ids)
+    return selecting(jobs.values_list("name", "pk", "state", "queue", "key"))
+
+
+def _remembered(gone: Sequence[Parent], child: str, using: str) -> dict[UUID, int]:
+    """Return how pruned jobs have ended, as far as their keys or operations know."""
+    states: dict[UUID, int] = {}
+    for batch in batched(gone, queries.BATCH):
+        key_ids = [Key.id_of(queue, key) for _, queue, key in batch if queue and key]
+        keys = Key.objects.using(using).filter(pk__in=key_ids, job_id__in=[each.id for each in batch])
+        states |= {id: state for id, state in keys.values_list("job_id", "settled_as") if state is not None}
+        if unknown := [each.id for each in batch if each.id not in states]:
+            found = pruned_outcomes.succeeded(unknown, deliveries=child == DELIVER, using=using)
+            states |= dict.fromkeys(found, SUCCEEDED)
+    return states
+
+
+def _flag(ids: Collection[UUID], using: str) -> None:
+    for batch in batched(ids, queries.BATCH):
+        _flag_some(batch, [], using=using)
+
+
+@compiled.once
+def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
+    """Set ``latching`` of locked jobs to BLOCKING, and insert some latches along with that."""
+    flag = updating(queries.jobs(ids, using).filter(latching=None), latching=BLOCKING)
+    return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
+
+
+def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
+    """Lock parents whose failure is to open a latch, so that their requeue waits and then sees that latch.
+
+    Return their states. One that somebody else has locked counts as READY, because that may be a requeue.
+    """
+    mine = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
+    return dict.fromkeys(queries.states(set(ids) - mine.keys(), using), READY) | mine
+
+
+def _lock_free_parents(
+    ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str, *, savepoint: bool = True
+) -> dict[UUID, int]:
+    """Lock the jobs in these states that nobody holds, each after its key, and return their states.
+
+    With the job alone, the caller's next enqueue or cancel of it would wait for the key, while whoever holds
+    the key waits for the job. A job whose key the caller has not locked is left alone.
+    """
+    mine: dict[UUID, int] = {}
+    for batch in batched(sorted(ids), queries.BATCH):
+        allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
+        free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
+        wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
+        mine |= _lock(wanted, among, skip_locked, using, savepoint=savepoint)
+    return mine
+
+
+@compiled.once
+def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
+    return selecting(
+        skip_locked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk")
+    )
+
+
+def _lock(
+    ids: Collection[UUID], among: Collection[int], how: queries.Locking, using: str, *, savepoint: bool = True
+) -> dict[UUID, int]:
+    """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other.
+
+    For that PostgreSQL needs a ``savepoint``. Without one this raises Moved if it has locked another.
+    """
+    if ids and not is_postgres(using):
+        return dict(queries.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
+    while ids:
+        with undone_if_moved(using, savepoint=savepoint):
+            states = dict(queries.read_states(ids, how=how, using=using))
+            ids = [id for id, state in states.items() if state in among]
+            if len(ids) < len(states):
+                raise Moved
+            return states
+    return {}
+
+
+def change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
+    """Open or shut latches, by their ids: MySQL would wait for other rows on its way."""
+    for batch in batched(latches.values_list("pk", flat=True), queries.BATCH):
+        Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
+
+
+def not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Return the existing jobs that may run, or have run, before one of these parents has ended."""
+    states = queries.states((parent.id for parent in parents), using)
+    unfinished = {id for id, state in states.items() if state in UNFINISHED}
+    unsuccessful = {id for id, state in states.items() if state != SUCCEEDED}
+    own, latched = queries.states(job_ids, using), defaultdict[UUID, set[UUID]](set)
+    for batch in batched(job_ids, queries.BATCH):
+        latches = Latch.objects.using(using).filter(child_id__in=batch)
+        for child, parent in latches.values_list("child_id", "parent_id"):
+            latched[child].add(parent)
+    return {id for id in job_ids if (unsuccessful if own.get(id) in UNFINISHED else unfinished) - latched[id]}
+
+
+def parents_of(job_id: UUID, *, using: str) -> set[UUID]:
+    """Return the ids of a job's parents."""
+    latches = Latch.objects.using(using).filter(child_id=job_id).exclude(queries.only_orders())
+    return set(latches.values_list("parent_id", flat=True))
+
+
+def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
+    """Make jobs that were just requeued, and are locked, wait again for parents that have not succeeded."""
+    latches = Latch.objects.using(using)
+    theirs = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
+    changes, held = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
+    found = theirs.values_list("pk", "child_id", "parent_id", "if_failed", queries.column_of("parent_id"))
+    failed = {
+        parent for *_, parent, if_failed, state in found if state in REQUEUEABLE and opens(if_failed, state)
+    }
+    checked = _still_failed(failed, using)
+    for pk, child, parent, if_failed, read in found:
+        state = CANCELLED if read is None else read
+        if if_failed == IfFailed.RUN_ANYWAY:
+            state = checked.get(parent, state)
+        if opens(if_failed, state):
+            changes[state, if_failed].append(pk)
+        else:
+            changes[None, HOLD if cancels(if_failed, state) else if_failed].append(pk)
+            held.add(child)
+    for (ended_as, if_failed), pks in changes.items():
+        for batch in batched(pks, queries.BATCH):
+            # Fresh, because the parent may end before this commits, and see no child that waits.
+            latches.filter(pk__in=batch).update(
+                ended_as=ended_as, if_failed=if_failed, fresh=ended_as is None or None
+            )
+    queries.jobs(held, using).update(state=WAITING, lane=None)
+
+
+def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
+    """Return the children that have not started, and whose latch a failure of one of these jobs opened."""
+    latches = _opened_by_failure(parent_ids, using).alias(state=queries.column_of("child_id"))
+    return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
+
+
+def call_back(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, using: str) -> None:
+    """Make children wait again for parents that were just requeued, and are locked.
+
+    A child that a claim gets first has started, and goes on.
+    """
+    mine = _lock(child_ids, PENDING, waiting, using)
+    latches = _opened_by_failure(parent_ids, using).filter(child_id__in=mine)
+    pairs = list(latches.values_list("parent_id", "child_id"))
+    change(latches, using, ended_as=None)
+    _flag({parent for parent, _ in pairs}, using)
+    queries.jobs({child for _, child in pairs}, using).update(state=WAITING, lane=None)
+
+
+def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Latch]:
+    return Latch.objects.using(using).filter(parent_id__in=parent_ids, ended_as__in=REQUEUEABLE)
+
+
+def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
+    """Let the discard of locked jobs also cancel the children that were requeued to wait for them.
+
+    A latch that somebody has locked belongs to a child that is being requeued, which may go on waiting.
+    """
+    held = queries.shut(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
+    for batch in batched(held.values_list("pk", flat=True), queries.BATCH):
+        mine = list(skip_locked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
+        Latch.objects.using(using).filter(pk__in=mine).update(if_failed=IfFailed.WAIT)
+
+
+def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
+    """Let locked jobs run without waiting for their parents. A replacement still runs last of its key."""
+    theirs = queries.shut(using).filter(child_id__in=job_ids)
+    change(theirs.exclude(queries.only_orders()), using, ended_as=BY_HAND)
+    free = set(job_ids) - set(theirs.values_list("child_id", flat=True))
+    queries.jobs(free, using).filter(queries.AFTER_OTHERS).update(state=READY)

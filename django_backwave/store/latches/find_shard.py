@@ -1,0 +1,49 @@
+"""Finds the shard of jobs that are known only by their ids, such as a child's parents."""
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import nullcontext
+from itertools import batched
+from uuid import UUID
+
+from django.db import DatabaseError, InterfaceError, connections
+
+from django_backwave import conf
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.jsontext import decode_json
+from django_backwave.core.latches import in_another_shard
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Job
+from django_backwave.store.database.open_transactions import caller_has_transaction
+from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.latches import queries
+
+
+def refuse(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
+    """Raise InvalidJob if a parent is in another shard, or on its way to one. One that is away is skipped."""
+    others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
+    for id, there in find(parent_ids, others):
+        if there != using:
+            raise InvalidJob(in_another_shard(name, id, there, using))
+
+
+def find(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
+    """Yield the jobs that these databases have or deliver, each with its shard. Skip one that is away."""
+    for alias in aliases:
+        in_transaction = caller_has_transaction(connections[alias])
+        try:
+            with nullcontext() if in_transaction else unless_silent(alias):
+                found = dict(_homes(ids, alias))
+        except (DatabaseError, InterfaceError):
+            if in_transaction:  # it is broken now, and its owner must know
+                raise
+            continue
+        yield from found.items()
+
+
+def _homes(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
+    """Yield those that a database has, each with its shard. A delivery has the id of its job."""
+    for batch in batched(ids, queries.BATCH):
+        jobs = Job.objects.using(alias).filter(pk__in=batch)
+        yield from ((id, alias) for id in jobs.exclude(name=DELIVER).values_list("pk", flat=True))
+        for id, payload in jobs.filter(name=DELIVER).values_list("pk", "payload"):
+            yield id, decode_json(payload["args"][0]).get("database") or conf.usual_database()

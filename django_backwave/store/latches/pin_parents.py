@@ -1,0 +1,82 @@
+"""Keeps the pruner from the parents of a child whose transaction is still open.
+
+The pruner can't read that child's latches, and a running parent must not be locked against its worker.
+PostgreSQL has a lock that stops only a delete. On MySQL a locking read meets rows that are not committed yet.
+SQLite has one writer at a time. The pruner gets a lock time-out, and leaves the job for later.
+"""
+
+from collections.abc import Collection, Mapping
+from itertools import batched
+from uuid import UUID
+
+from django.db import connections
+
+from django_backwave import conf
+from django_backwave.core.states import CANCELLED, GIVEN_UP, SUCCEEDED
+from django_backwave.models import Job, Latch
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import NOBODY, is_postgres
+from django_backwave.store.latches import queries
+
+
+def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
+    """Keep jobs from being deleted until the open transaction ends, which has written latches to them."""
+    if not (parent_ids and is_postgres(using)):
+        return
+    table = connections[using].ops.quote_name(Job._meta.db_table)
+    with connections[using].cursor() as cursor:
+        lock = "FOR KEY SHARE" if wait else "FOR KEY SHARE SKIP LOCKED"
+        cursor.execute(f"SELECT 1 FROM {table} WHERE id = ANY(%s) {lock}", [list(parent_ids)])
+
+
+def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
+    """Wait for a pruner that locked these ended jobs before their latches were written.
+
+    This can't deadlock, because the pruner waits for nobody. Afterwards each job is either gone or pinned.
+    """
+    connection = connections[using]
+    if is_postgres(using):
+        pin(states, wait=True, using=using)
+    elif connection.vendor == "mysql":
+        table = connection.ops.quote_name(Job._meta.db_table)
+        for batch in batched(_worth_a_wait(states, using), queries.BATCH):
+            ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, NOBODY)]
+            with connection.cursor() as cursor:
+                # No row has that state, so no lock is kept.
+                cursor.execute(
+                    f"SELECT 1 FROM {table} FORCE INDEX (PRIMARY)"
+                    f" WHERE id IN ({', '.join(['%s'] * len(ids))}) AND state = -1 LOCK IN SHARE MODE",
+                    ids,
+                )
+
+
+def _worth_a_wait(states: Mapping[UUID, int], using: str) -> list[UUID]:
+    """On MySQL we would also wait for an open requeue. So leave out failed jobs that are too new to prune."""
+    found = [id for id, state in states.items() if state == SUCCEEDED]
+    for setting, among in (("KEEP_DONE", {CANCELLED}), ("KEEP_DEAD", GIVEN_UP)):
+        failed, keep = [id for id, state in states.items() if state in among], conf.seconds_or_none(setting)
+        for batch in batched(failed if keep is not None else (), queries.BATCH):
+            old = queries.jobs(batch, using).filter(
+                finished_at__lt=clock.after(clock.read(using), -(keep or 0))
+            )
+            found += old.values_list("pk", flat=True)
+    return found
+
+
+def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
+    """Raise a lock time-out if one of these jobs is pinned.
+
+    A delete that waited for the pin instead would go on without seeing the latches that commit meanwhile.
+    """
+    connection = connections[using]
+    if is_postgres(using):
+        list(Job.objects.using(using).filter(pk__in=job_ids).select_for_update(nowait=True).values_list("pk"))
+    if connection.vendor != "mysql":
+        return
+    table = connection.ops.quote_name(Latch._meta.db_table)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT count(*) FROM {table} FORCE INDEX (backwave_latch_parent)"
+            f" WHERE parent_id IN ({', '.join(['%s'] * len(job_ids))}) FOR UPDATE NOWAIT",
+            [Job._meta.pk.get_db_prep_value(id, connection) for id in job_ids],
+        )

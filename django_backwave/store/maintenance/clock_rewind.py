@@ -1,0 +1,240 @@
+"""Corrects the instants that were written while the database's clock was ahead (G10).
+
+Some instants record when a row was written. If one lies in the future, the clock has gone back since. The row
+is then treated as written now, and the end of its wait moves back with it. Now is later than the real write,
+so no wait becomes shorter than it should be. An instant that may be the user's own choice is never moved.
+That leaves ``run_after``, ``expires``, the end of a step's sleep or wait, and the due time of a job that was
+replaced, requeued, rescheduled or woken meanwhile. The ends of jobs stay too, so those are pruned later.
+
+``store/enqueue/unique/keys.py`` corrects a key at its next enqueue, because no index finds such keys.
+"""
+
+from collections.abc import Collection, Iterator
+from datetime import datetime
+from functools import partial
+from itertools import batched
+from typing import Any, NamedTuple, Self
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import F, Q, QuerySet
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.bounds import STEP_BACK
+from django_backwave.core.bridge import FLUSH
+from django_backwave.core.states import PENDING, AttemptOutcome
+from django_backwave.models import Action, Attempt, Consumer, Job, Lease, Limit, Worker
+from django_backwave.models.fields import InstantField, by_instant
+from django_backwave.models.readable import require
+from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
+from django_backwave.store.common.quarantine import quarantining_unreadable
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.locking import NOBODY, by_index, skip_locked, writing
+from django_backwave.store.reads.lookups import SILENCE
+
+#: The jobs that one statement looks at, and the rows that one transaction corrects.
+SLICE, BATCH = 5000, 250
+
+
+def horizon(using: str, now: datetime | None) -> datetime:
+    """Return the instant after which nothing can have been written yet, even if the clock wavers a little."""
+    return clock.after(clock.read(using, now), STEP_BACK)
+
+
+class Rewinder:
+    """One worker's way through all that a wrong clock can hold up, a slice at a time."""
+
+    def __init__(self, lease: float) -> None:
+        """``lease``: this worker's own, in seconds."""
+        self._lease = lease
+        self._ranges: list[_Range] = []  # the next one is the last
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether there are more jobs behind the last slice."""
+        return bool(self._ranges)
+
+    @quarantining_unreadable
+    def step(self, *, using: str, now: datetime | None = None) -> int:
+        """Correct the next slice, and return how many rows that were. Locked rows wait for the next walk."""
+        limit, count = horizon(using, now), 0
+        if not self._ranges:
+            count += _limits(limit, using, now) + _leases(self._lease, limit, using, now)
+            self._ranges = _indexes(using)
+        while self._ranges:
+            suspects, behind = self._ranges[-1].look(limit, using)
+            self._ranges[-1:] = behind
+            count += sum(_jobs(ids, using, now) for ids in batched(suspects, BATCH))
+            if behind:
+                break
+        if count:
+            notify.wake({notify.ANYWHERE}, using=using)
+        return count
+
+
+# Each of these functions reads the clock again after it has read its rows. By an earlier reading, a row that
+# was written meanwhile would seem to lie in the future.
+
+
+def _limits(limit: datetime, using: str, now: datetime | None) -> int:
+    """Move the paces and closings of limits."""
+    limits = Limit.objects.using(using).only("spent_at", "closed_until").readable()
+    count = 0
+    for keys in batched(limits.filter(spent_at__gt=limit).values_list("pk", flat=True)[:SLICE], BATCH):
+        with writing(using):
+            rows = list(skip_locked(limits.filter(pk__in=keys), using=using))
+            at = clock.read(using, now)
+            for row in rows:
+                if (ahead := to_utc(row.spent_at) - at).total_seconds() > STEP_BACK:
+                    until = row.closed_until and to_utc(row.closed_until) - ahead
+                    count += (
+                        Limit.objects.using(using).filter(pk=row.pk).update(spent_at=at, closed_until=until)
+                    )
+    return count
+
+
+def _leases(own: float, limit: datetime, using: str, now: datetime | None) -> int:
+    """Move the leases that end too late, and then the instants at which workers and consumers were seen."""
+    workers = Worker.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
+    seen = {row.pk: to_utc(row.seen_at) for row in workers}
+    leases = Lease.objects.using(using).only("worker", "lease_seconds", "lease_expires_at").readable()
+    found = leases.filter(lease_expires_at__gt=limit).order_by(
+        by_instant("lease_expires_at", descending=True)
+    )
+    left = partial(_longest_left, seen=seen, own=own)
+    late = {row.pk: row.worker for row in found[:SLICE] if _ends_later(row, left(row), limit)}
+    count = 0
+    for ids in batched(list(late), BATCH):
+        with writing(using):
+            rows = list(skip_locked(leases.filter(pk__in=[*ids, NOBODY]), using=using))
+            at = clock.read(using, now)
+            for row in rows:
+                del late[row.pk]
+                if (seconds := left(row)) is not None and _ends_later(row, seconds, at):
+                    mine = Lease.objects.using(using).filter(pk=row.pk)
+                    count += mine.update(lease_expires_at=clock.after(at, seconds))
+    consumers = Consumer.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
+    # A worker's row stays as it is while one of its leases is locked, because the next walk needs it.
+    for model, names in ((Worker, seen.keys() - late.values()), (Consumer, [row.pk for row in consumers])):
+        for name in names:
+            at = clock.read(using, now)
+            ahead = model._base_manager.using(using).filter(pk=name, seen_at__gt=clock.after(at, STEP_BACK))
+            count += ahead.update(seen_at=at)
+    return count
+
+
+def _longest_left(row: Any, *, seen: dict[str, datetime], own: float) -> float | None:
+    """Return the most seconds that can be left of a lease; None if that is unknown.
+
+    The length of a worker's lease is stored nowhere, but no more is left than when the worker was last seen.
+    If that worker lives, it gets the time to renew.
+    """
+    if row.lease_seconds is not None:
+        return float(row.lease_seconds)
+    if (
+        row.worker not in seen
+        or (left := (to_utc(row.lease_expires_at) - seen[row.worker]).total_seconds()) < 0
+    ):
+        return None
+    return max(left, own, SILENCE)
+
+
+def _ends_later(row: Any, seconds: float | None, at: datetime) -> bool:
+    return seconds is not None and to_utc(row.lease_expires_at) > clock.after(at, seconds)
+
+
+def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
+    """Move the due times that count from an enqueue or from the end of an attempt."""
+    jobs, history = Job.objects.using(using), Attempt.objects.using(using)
+    with writing(using):
+        pending = jobs.filter(pk__in=[*ids, NOBODY], state__in=PENDING)
+        read = pending.only("name", "enqueued_at", "due_at", "unroutable_since").readable()
+        rows = list(skip_locked(read, using=using))
+        chosen = Action.objects.using(using).filter(job_id__in=ids, verb="reschedule")
+        rescheduled = set(chosen.values_list("job_id", flat=True))
+        attempts = history.filter(job_id__in=ids).only("job_id", "outcome", "started_at", "finished_at")
+        last = {each.job_id: each for each in attempts.readable().order_by("number")}
+        at = clock.read(using, now)
+        limit, due_now, count = clock.after(at, STEP_BACK), [], 0
+        for row in rows:
+            due_at, attempt = to_utc(row.due_at), last.get(row.pk)
+            if row.pk in rescheduled or due_at <= limit:
+                continue
+            # A flush's delay is our own, and a flush that comes early does no harm.
+            if due_at == to_utc(row.enqueued_at) or row.name == FLUSH:
+                due_now.append(row.pk)
+            elif attempt and limit < to_utc(attempt.finished_at) <= due_at and not _is_replaced(row, attempt):
+                ahead = to_utc(attempt.finished_at) - at
+                since = row.unroutable_since and min(to_utc(row.unroutable_since), at)
+                count += jobs.filter(pk=row.pk).update(due_at=due_at - ahead, unroutable_since=since)
+                # The attempt moves too, or the next walk would move the job again.
+                history.filter(pk=attempt.pk).update(started_at=F("started_at") - ahead, finished_at=at)
+        return count + jobs.filter(pk__in=due_now).update(due_at=at)
+
+
+def _is_replaced(job: Job, last: Attempt) -> bool:
+    """Whether an enqueue may have given a job a new ``run_after`` since, because it has never started."""
+    has_started = last.started_at is not None or last.outcome == AttemptOutcome.ABANDONED
+    return not has_started and job.unroutable_since is None
+
+
+# Finding the jobs.
+
+# Unlike EXISTS, a planner can't turn this subquery into a join that reads all attempts.
+_SUSPECTS = """
+    WITH job (id, due_at, enqueued_at) AS ({jobs})
+    SELECT id FROM job
+     WHERE CASE WHEN due_at <= %s THEN 0
+                WHEN enqueued_at > %s THEN 1
+                ELSE (SELECT 1 FROM {attempts} WHERE job_id = job.id AND finished_at > %s LIMIT 1) END = 1
+"""
+
+
+class _Range(NamedTuple):
+    """The jobs in a range of an index. ``order``: the columns of the index that differ within the range."""
+
+    index_name: str
+    whole: QuerySet[Job]
+    order: tuple[str, ...]
+    equal: Q = Q()
+    beyond: Q = Q()
+
+    def look(self, limit: datetime, using: str) -> tuple[list[UUID], list[Self]]:
+        """Return the jobs of a slice that were written in the future, and the ranges behind a full slice."""
+        connection, columns = connections[using], [each.lstrip("-") for each in self.order]
+        order = (by_instant(each) if each == "due_at" else each for each in self.order)
+        jobs = self.whole.filter(self.equal, self.beyond).order_by(*order)
+        first = jobs.values_list("id", "due_at", "enqueued_at")[:SLICE]
+        sql, params = first.query.get_compiler(using).as_sql()
+        sql = _SUSPECTS.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
+        with by_index(self.index_name, using), connection.cursor() as cursor:
+            cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(limit, connection)] * 3])
+            suspects = [UUID(str(pk)) for (pk,) in cursor.fetchall()]
+            ends = list(jobs.values_list(*columns)[SLICE - 1 : SLICE])
+        return suspects, list(self._behind(ends[0], using)) if ends else []
+
+    def _behind(self, end: tuple[Any, ...], using: str) -> Iterator[Self]:
+        """Yield what is behind a job, the nearest last. Joined by OR, it would be read from the start."""
+        equal = self.equal
+        for place, (by, value) in enumerate(zip(self.order, end, strict=True)):
+            column = by.lstrip("-")
+            rest = partial(self._replace, order=self.order[place:], equal=equal)
+            if column == "lane" and value is None:
+                # Skip the queue's other children: PostgreSQL has the lanes before them, and MySQL after.
+                if not connections[using].features.nulls_order_largest:
+                    yield rest(beyond=Q(lane__isnull=False))
+                return
+            require(value is not None)
+            yield rest(beyond=Q((f"{column}__lt" if by.startswith("-") else f"{column}__gt", value)))
+            equal &= Q((column, value))
+
+
+def _indexes(using: str) -> list[_Range]:
+    """Return the ranges of the jobs in lanes and of the ready jobs. A child is corrected once it is ready."""
+    waiting = waiting_jobs(using)
+    if connections[using].vendor == "sqlite":  # where that index has no children
+        waiting = waiting.filter(lane__isnull=False)
+    return [
+        _Range("backwave_waiting", waiting, ("queue", "lane", "-priority", "due_at", "id")),
+        _Range("backwave_claim", ready_jobs(using), ("queue", "priority", "due_at", "id")),
+    ]

@@ -1,0 +1,264 @@
+"""Expire: dispose of leases that lapsed or whose worker died, each once (G2, G6); cancel expired jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from django.db.models import Expression, Q, QuerySet
+
+from django_backwave.core.outcome import (
+    CUT_OFF_MESSAGE,
+    SHUTDOWN_CAUSE,
+    STEPS_SHUTDOWN_CAUSE,
+    Abandoned,
+    Decision,
+    Numbers,
+    Released,
+    decide,
+    under_cancel,
+)
+from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
+from django_backwave.core.tally import Kind, error_in, minute_of
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models.lease import LeaseQuerySet
+from django_backwave.models.readable import is_sound, require
+from django_backwave.store.common import end_columns
+from django_backwave.store.common.end_columns import ExpiredJob, cancel_expired
+from django_backwave.store.common.quarantine import quarantining_unreadable
+from django_backwave.store.common.reactions import react
+from django_backwave.store.common.settlements import trim_attempts
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.locking import is_postgres, skip_locked, writing
+
+#: How many leases one sweep disposes of at most.
+SLICE = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExpiredLease:
+    """A lease that was disposed of: it had lapsed, or its worker's process was gone.
+
+    ``is_released``: no failure was counted. ``is_cut_off``: a shutdown ended the attempt, and not a crash.
+    ``is_handed_back``: a supervisor ended the lease after its worker's clean exit.
+    """
+
+    key: AttemptKey
+    start_number: int
+    name: str
+    queue: str
+    worker: str
+    state: JobState
+    is_released: bool = field(default=False, compare=False)
+    is_cut_off: bool = field(default=False, compare=False)
+    is_handed_back: bool = field(default=False, compare=False)
+    counted_as: Kind | None = field(default=None, compare=False)
+
+
+def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the query for what ``expire`` has to do."""
+    # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
+    return [Lease.objects.using(using).expired(at).order_by("lease_expires_at")]
+
+
+def lapsed_attempts(*, using: str) -> list[AttemptKey]:
+    """Return the attempts that ``expire`` comes to next, also those whose rows are locked."""
+    [found] = lapsed(clock.statement(using), using)
+    return [AttemptKey(*row) for row in found.values_list("pk", "attempt")[:SLICE]]
+
+
+def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the queries for what ``expire_waiting`` has to do."""
+    # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
+    return [
+        Job.objects.using(using).filter(state__in=states, expires_at__lte=at).order_by("expires_at")
+        for states in ([(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)])
+    ]
+
+
+@quarantining_unreadable
+def expire(
+    *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
+) -> list[ExpiredLease]:
+    """Dispose of up to ``limit`` lapsed leases and return them.
+
+    The attempt is recorded as abandoned and counts as a failure; the job becomes READY, DEAD_LETTERED when
+    its failures are used up, or CANCELLED when that was requested. Needs no handler: the row says it all.
+    An attempt that a shutdown has cut off is usually released instead. ``jitter`` draws a random number in
+    [0, 1).
+    """
+    # Usually no lease has lapsed, so check before opening a transaction, which takes SQLite's write lock.
+    [found] = lapsed(clock.statement(using, now), using)
+    if not found.values_list("pk", flat=True)[:1]:
+        return []
+    with writing(using):
+        at = clock.read(using, now)
+        over = Lease.objects.using(using).expired(at).order_by("lease_expires_at")[:limit]
+        return _dispose(over, _End.LAPSED, at=at, jitter=jitter, using=using)
+
+
+def expire_dead(
+    worker: str,
+    *,
+    ordered: bool,
+    jitter: Callable[[], float],
+    limit: int = SLICE,
+    using: str,
+    now: datetime | None = None,
+) -> list[ExpiredLease]:
+    """Dispose of up to ``limit`` leases of a worker whose process has ended, lapsed or not; return them.
+
+    Call this only once the process is known to be gone, which proves that its code has stopped. An attempt is
+    abandoned, as in ``expire``; if the process had ended cleanly (``ordered``) it is released, and no failure
+    counts: a clean exit only leaves the leases of handlers that ignored the request to stop.
+
+    Rows that somebody else has locked are skipped, and a statement that the worker had sent may commit
+    after its death. So the caller must repeat this for a while.
+    """
+    end = _End.STOPPED if ordered else _End.DIED
+    return _expire_dead(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
+
+
+@quarantining_unreadable
+def _expire_dead(
+    end: _End, *, dead: str, jitter: Callable[[], float], limit: int, using: str, now: datetime | None
+) -> list[ExpiredLease]:
+    with writing(using):
+        held = Lease.objects.using(using).held_by(dead).order_by("lease_expires_at")[:limit]
+        return _dispose(held, end, at=clock.read(using, now), jitter=jitter, using=using)
+
+
+#: A sweep reads only these columns, so invalid values in others can't stop it.
+_READ = (
+    *("name", "queue", "worker", "attempt", "unstarted", "failures", "max_attempts"),
+    *("backoff_base", "backoff_cap", "backoff_jitter", "started_at"),
+)
+
+
+class _End(Enum):
+    LAPSED = "the lease is over"
+    DIED = "its process died"
+    STOPPED = "its process ended cleanly"
+
+
+def _dispose(
+    rows: LeaseQuerySet, end: _End, *, at: datetime, jitter: Callable[[], float], using: str
+) -> list[ExpiredLease]:
+    read = rows.only(*_READ).annotate(
+        cancelled=Q(cancel_requested_at__isnull=False),
+        shut_down=Q(cause=SHUTDOWN_CAUSE),
+        shut_down_in_steps=Q(cause=STEPS_SHUTDOWN_CAUSE),
+    )
+    leases: list[Any] = list(skip_locked(read, using=using))
+    require(all(map(is_sound, leases)))
+    before = _abandoned_before([lease.pk for lease in leases], using)
+    expired = []
+    history = []
+    back = set()
+    for lease in leases:
+        outcome = _outcome(lease, end, abandoned_before=lease.pk in before)
+        decision = _decide(lease, outcome, jitter=jitter())
+        if _write(lease, decision, end, at=at, using=using):
+            expired.append(_expired(lease, decision, end, at))
+            # Record it even without ``started_at``: the handler may have started after the last heartbeat.
+            history.append(_attempt(lease, decision, at))
+            if decision.hands_back:
+                back.add(lease.queue)
+    failpoint("expire: rows written")
+    # A conflict means that somebody inserted an attempt row by hand, which must not stop every sweep.
+    Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
+    failpoint("expire: history written")
+    react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
+    trim_attempts([row.key for row in expired], using=using)
+    notify.wake(back, using=using)
+    return expired
+
+
+@quarantining_unreadable
+def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
+    """Cancel up to ``limit`` jobs that have not started in time, READY or WAITING, and return them.
+
+    Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
+    """
+    expired: list[ExpiredJob] = []
+    for rows in not_started_in_time(clock.statement(using, now), using):
+        ids = list(rows.values_list("pk", flat=True)[: limit - len(expired)])
+        if not ids:  # the usual case, which needs no transaction
+            continue
+        with writing(using):
+            # By primary key alone: MySQL would lock all rows of the index range that it walks.
+            free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
+            still = [job_id for job_id, state in free.values_list("pk", "state") if state in (READY, WAITING)]
+            expired += cancel_expired(still, at=clock.read(using, now), using=using)
+    return expired
+
+
+def _abandoned_before(job_ids: list[UUID], using: str) -> set[UUID]:
+    attempts = Attempt.objects.using(using).filter(job_id__in=job_ids, outcome=AttemptOutcome.ABANDONED.value)
+    return set(attempts.values_list("job_id", flat=True))
+
+
+def _outcome(lease: Any, end: _End, *, abandoned_before: bool) -> Abandoned | Released:
+    """Return how an attempt has ended that its worker never reported."""
+    if lease.cancelled:
+        return Released() if end is _End.STOPPED else Abandoned(abandoned_before)
+    # Projects rely on max_attempts=1 to keep a handler from starting again after its lease has lapsed.
+    if end is _End.STOPPED or (lease.shut_down and lease.max_attempts > 1):
+        return Released(cause=CUT_OFF_MESSAGE, message=CUT_OFF_MESSAGE)
+    # To workers of every release, an abandoned attempt means that a step may have run without a record.
+    if lease.shut_down or lease.shut_down_in_steps:
+        return Abandoned(abandoned_before, CUT_OFF_MESSAGE)
+    return Abandoned(abandoned_before)
+
+
+def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Decision:
+    numbers = Numbers(failures=lease.failures, max_attempts=lease.max_attempts, backoff=lease.backoff)
+    decision = decide(outcome, numbers, jitter=jitter, unroutable_grace=0.0)
+    if not lease.cancelled:
+        return decision
+    # The job becomes CANCELLED, but the attempt keeps its outcome. If the old worker still sends a report, it
+    # would mistake a cancelled attempt in the history for its own write.
+    return under_cancel(decision)
+
+
+def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: str) -> int:
+    values = end_columns.decided(decision, at, using) | {"unroutable_since": None, "first_due_at": None}
+    leases = Lease.objects.using(using).filter(pk=lease.pk)
+    if end is _End.LAPSED:
+        return int(leases.held_by(lease.worker, lease.attempt).expired(at).update(**values))
+    return int(leases.held_by(lease.worker, lease.attempt).update(**values))
+
+
+def _attempt(lease: Lease, decision: Decision, at: datetime) -> Attempt:
+    return Attempt(
+        job_id=lease.pk,
+        number=lease.attempt,
+        start_number=lease.start_number,
+        worker=lease.worker,
+        started_at=lease.started_at,
+        finished_at=at,
+        outcome=decision.outcome.value,
+        message=decision.error.message if decision.error else "",
+    )
+
+
+def _expired(lease: Lease, decision: Decision, end: _End, at: datetime) -> ExpiredLease:
+    kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
+    return ExpiredLease(
+        key=AttemptKey(lease.pk, lease.attempt),
+        start_number=lease.start_number,
+        name=lease.name,
+        queue=lease.queue,
+        worker=lease.worker,
+        state=decision.state,
+        is_released=decision.outcome is AttemptOutcome.RELEASED,
+        is_cut_off=decision.cause == CUT_OFF_MESSAGE,
+        is_handed_back=end is _End.STOPPED,
+        counted_as=kind,
+    )

@@ -1,0 +1,165 @@
+"""Prunes the succeeded jobs that say how long they are kept, and their deliveries from an outbox.
+
+They are found by name, so no row or index of another job knows of this. Each leaves an operation without its
+arguments. That answers whoever asks about the job later, or a missing job would be enqueued again.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from functools import partial
+from uuid import UUID
+
+from django.db.models import Q
+from django.db.models.lookups import Contains
+
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.operation import DEADLINE, DELIVERED, SUCCEEDED_AND_PRUNED
+from django_backwave.core.states import SUCCEEDED, JobState
+from django_backwave.models import Job, Key, Operation
+from django_backwave.models.fields import as_text
+from django_backwave.store.common.quarantine import quarantining_unreadable
+from django_backwave.store.database import clock
+from django_backwave.store.database.upsert import upsert
+from django_backwave.store.maintenance import retention
+
+#: Seconds for which every job is kept, so that whoever waits or polls for its result can read it.
+AT_LEAST = 60.0
+
+#: A worker's search always covers the jobs whose time ran out in this many seconds: more than two prunes.
+RECENT = 900.0
+
+#: Seconds between two searches at least. A backlog of other rows makes a worker prune each second.
+PAUSE = 60.0
+
+#: Seconds for which a key outlasts its job if ``KEEP_DONE`` is None: as long as an outbox delivers.
+KEYS_FOR = 7 * 24 * 3600.0
+
+type Past = dict[JobState, datetime]
+
+
+class Search:
+    """One worker's search. No index has the names, so it reads the succeeded jobs in the order of their ends.
+
+    It reads all recent ones each time. Of the older ones it reads a part, and goes on there the next time.
+    Among those are parents whose children took long, and jobs that succeeded before they had ``keep``.
+    """
+
+    def __init__(self) -> None:
+        self._recent, self._older = defaultdict[float, Past](dict), defaultdict[float, Past](dict)
+        self._with_backlog: set[float] = set()
+        self._began_at: datetime | None = None
+
+    def step(self, keeps: Mapping[str, float], *, keep_done: float | None, using: str) -> bool:
+        """Delete a slice, and return whether there may be more. ``keeps`` has the seconds by job name."""
+        if not keeps:
+            return False
+        at, more = clock.read(using), False
+        begins = self._began_at is None or abs((at - self._began_at).total_seconds()) >= PAUSE
+        self._began_at = at if begins else self._began_at
+        for keep, names in _by_age(keeps).items():
+            delete = partial(
+                _slice, names, keep, keep_done=keep_done, looks=retention.LOOKS, at=at, using=using
+            )
+            recent = self._recent[keep]
+            if begins:
+                recent.setdefault(JobState.SUCCEEDED, clock.after(at, -keep - RECENT))
+            if recent and delete(past=recent)[1]:
+                recent.clear()
+            if begins or keep in self._with_backlog:
+                self._with_backlog.discard(keep)
+                if delete(past=self._older[keep])[0] > retention.SLICE // 2:
+                    self._with_backlog.add(keep)
+            more |= bool(recent) or keep in self._with_backlog
+        return more
+
+
+def prune(
+    keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
+) -> int:
+    """Delete all jobs whose own time is over, slice by slice, and return how many."""
+    at, total = clock.read(using), 0
+    for keep, names in _by_age(keeps).items():
+        delete = partial(_slice, names, keep, keep_done=keep_done, queues=queues, past={}, at=at, using=using)
+        while count := delete()[0]:
+            total += count
+    return total
+
+
+def prunable(
+    keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
+) -> int:
+    """Return how many jobs ``prune`` would delete after the usual prune."""
+    at, jobs = clock.read(using), Job.objects.using(using).filter(state=SUCCEEDED)
+    if keep_done is not None:
+        usual = clock.after(at, -min(keep_done, retention.LONGEST_KEEP))
+        jobs = jobs.exclude(name=DELIVER, finished_at__lt=usual)
+    return sum(
+        jobs.filter(_goes(names, queues, using), finished_at__lt=clock.after(at, -keep)).count()
+        for keep, names in _by_age(keeps).items()
+    )
+
+
+def _by_age(keeps: Mapping[str, float]) -> dict[float, list[str]]:
+    names = defaultdict[float, list[str]](list)
+    for name, keep in keeps.items():
+        names[max(keep, AT_LEAST)].append(name)
+    return names
+
+
+def _goes(names: Collection[str], queues: Collection[str], using: str) -> Q:
+    """Return the condition that a job has one of the names, or has delivered such a job, and isn't needed."""
+    # A delivery's argument is the JSON text of its job, so the quotes around the name are escaped.
+    spelled = (encode_json(encode_json({"name": name})[1:-1])[1:-1] for name in names)
+    carries = Q(*(Contains(as_text("payload"), each) for each in spelled), _connector=Q.OR)
+    named = Q(name__in=names) | (Q(name=DELIVER) & carries)
+    return named & retention.in_queues(queues) & retention.unneeded(using)
+
+
+@quarantining_unreadable
+def _slice(
+    names: Collection[str],
+    keep: float,
+    *,
+    keep_done: float | None,
+    queues: Collection[str] = (),
+    past: Past,
+    looks: int | None = None,
+    at: datetime,
+    using: str,
+) -> tuple[int, bool]:
+    """Return how many jobs were deleted, and whether too many deletes have failed to go on."""
+    failures = retention.PruneFailures(None if looks is None else retention.MOST_REFUSALS)
+    keys_for = min(KEYS_FOR if keep_done is None else keep_done, retention.LONGEST_KEEP) - keep
+    note = partial(_leave_traces, at=at, keys_until=clock.after(at, keys_for), using=using)
+    end, goes = clock.after(at, -keep), _goes(names, queues, using)
+    count = retention.prune_state(
+        JobState.SUCCEEDED, end, goes, retention.SLICE, past, looks, failures, using, note
+    )
+    return count, failures.is_enough
+
+
+def _leave_traces(ids: list[UUID], *, at: datetime, keys_until: datetime, using: str) -> None:
+    """Record that locked jobs have succeeded, and keep their keys for as long as those of other jobs.
+
+    A key knows which enqueue was the last, so that an earlier one from an outbox can't bring back old work.
+    """
+    rows = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
+    jobs = list(rows.only("name", "queue", "key", "generation", "enqueued_at").readable())
+    operations = [
+        Operation(
+            id=job.pk,
+            digest=DELIVERED if job.name == DELIVER else SUCCEEDED_AND_PRUNED,
+            job_id=job.pk,
+            generation=job.generation,
+            created=True,
+            recorded_at=job.enqueued_at,
+            deadline=clock.after(at, DEADLINE),
+        )
+        for job in jobs
+    ]
+    # A prepared enqueue has a row already. Its digest must go too: a short secret could be guessed from it.
+    upsert(Operation, operations, ["digest"], using=using)
+    if key_ids := {Key.id_of(job.queue, job.key) for job in jobs if job.key is not None}:
+        Key.objects.using(using).filter(pk__in=key_ids, forget_at__lt=keys_until).update(forget_at=keys_until)

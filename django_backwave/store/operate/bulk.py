@@ -1,0 +1,304 @@
+"""Cancel, requeue and discard everything that a filter matches, a slice at a time.
+
+A cancel walks from the newest job to the oldest by id. The others walk from the last end to the first, so
+unfinished and succeeded jobs are never in their way. Each meets a job once, and leaves alone what is enqueued
+or ends meanwhile. Each step looks at a bounded number of rows. Each transaction changes at most ``SLICE``
+jobs, and checks the filter again under their locks. A requeue never takes a job that was discarded.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from functools import partial
+from itertools import batched
+from typing import cast
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+
+from django_backwave import mistakes
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.actions import RequeueResult
+from django_backwave.core.latches import IfFailed
+from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.models import Job, Latch
+from django_backwave.models.fields import by_instant
+from django_backwave.models.readable import Readable
+from django_backwave.store.common.end_columns import DISCARDED
+from django_backwave.store.database import clock
+from django_backwave.store.latches.descendants import CANCELLED_BY_PARENT
+from django_backwave.store.operate import actions
+from django_backwave.store.operate.discard import discard
+
+#: How many jobs one step changes, and how many rows it looks at, at most.
+SLICE, WINDOW = 1000, 20_000
+
+#: How far a count goes: this many jobs, in so many windows.
+MOST_COUNTED, MOST_WINDOWS = 10_000, 25
+
+#: How many of the jobs a count names.
+EXAMPLES = 10
+
+type Sieve = Callable[[list[UUID]], list[UUID]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Slice:
+    """The result for each job of a step, and where the next step starts; None if all is done."""
+
+    results: Mapping[UUID, Enum]
+    before: UUID | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Count:
+    """How many jobs match; ``exact`` is false if there may be more, for counting ended at its bound."""
+
+    number: int
+    exact: bool
+    examples: tuple[UUID, ...] = field(default=(), compare=False)
+    keyed: tuple[UUID, ...] = field(default=(), compare=False)  # those with a key, if that was asked for
+
+
+def cancel_step(
+    matching: Q, *, before: UUID | None = None, only: Sieve = list, actor: str = "", using: str
+) -> Slice:
+    """Cancel a slice of the unfinished jobs below an id that match, and that ``only`` lets through."""
+    where = matching & CANCELLABLE
+    return _step(lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using)
+
+
+def requeue_step(
+    matching: Q,
+    *,
+    state: JobState | None = None,
+    before: UUID | None = None,
+    reset_failures: bool = True,
+    spare_outdated: bool = False,
+    warn_of_cancelled: bool = False,
+    actor: str = "",
+    using: str,
+) -> Slice:
+    """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
+    requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
+    matching &= ~DISCARDED
+    if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
+        return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
+    ids, end = _last_ended(matching, _only(state, REQUEUEABLE), before, using)
+    remaining = _yet_to_requeue(matching, state, _instant(before), using)
+    ids = list(dict.fromkeys([*_ancestors(ids, remaining), *ids]))
+    ids = list(dict.fromkeys([*_cancelled_in_sequences(ids, remaining), *ids]))
+    results: dict[UUID, Enum] = {}
+    unasked = _among(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
+    for batch in batched(ids, SLICE):
+        results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
+    _warn_of_cancelled([id for id in unasked if results.get(id) is RequeueResult.REQUEUED], using)
+    return Slice(results=results, before=end)
+
+
+def discard_step(
+    matching: Q,
+    *,
+    state: JobState | None = None,
+    before: UUID | None = None,
+    note: str = "",
+    done: bool | None = None,
+    actor: str = "",
+    using: str,
+) -> Slice:
+    """Discard a slice of the jobs that match and were given up. ``state``: look only at this one."""
+    ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
+    results: dict[UUID, Enum] = {}
+    for batch in batched(ids, SLICE):
+        results |= discard(batch, note=note, done=done, matching=matching, actor=actor, using=using)
+    return Slice(results=results, before=end)
+
+
+def _only(state: JobState | None, among: Collection[JobState]) -> list[JobState]:
+    return [each for each in sorted(among) if state in (None, each)]
+
+
+def _last_ended(
+    matching: Q, states: list[JobState], before: UUID | None, using: str
+) -> tuple[list[UUID], UUID | None]:
+    """Return a slice of the matching jobs that ended before a bookmark, and the next bookmark."""
+    parts, end = next(_ended_windows(states, _instant(before), using))
+    parts = [part.filter(matching) for part in parts]
+    # Jobs that ended at the same instant belong to one step: the bookmark could not tell them apart.
+    if (full := _nth_end(parts, SLICE)) is not None:
+        parts, end = [part.filter(finished_at__gte=full) for part in parts], full
+    ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    return ids, None if end is None else _bookmark(end)
+
+
+def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
+    for pk, name in Job.objects.using(using).filter(pk__in=job_ids[:1]).values_list("pk", "name"):
+        more = f", and {len(job_ids) - 1:,} more like it" if job_ids[1:] else ""
+        text = (
+            f"requeue_matching() without state has requeued the job {pk} of {name}, which was cancelled or "
+            f"had expired{more}. Give state=JobState.DEAD_LETTERED to leave such jobs alone, or "
+            "state=[JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED] if you mean them too."
+        )
+        mistakes.warn("requeue_of_cancelled", name, text, about=pk)
+
+
+def _related(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
+    theirs = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, SLICE))
+    return {id for some in theirs for id in some.values_list(other, flat=True)}
+
+
+def _among(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
+    return [
+        pk for batch in batched(ids, SLICE) for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
+    ]
+
+
+def _yet_to_requeue(
+    matching: Q, state: JobState | None, before: datetime | None, using: str
+) -> QuerySet[Job]:
+    jobs = Job.objects.using(using).filter(matching & REQUEUEABLES)
+    jobs = jobs if state is None else jobs.filter(state=state.value)
+    return jobs if before is None else jobs.filter(finished_at__lt=before)
+
+
+def _cancelled_in_sequences(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
+    """Return the cancelled ``jobs`` of the sequences that these will rejoin, the oldest first.
+
+    Each goes to the end of its sequence, so a walk from the newest would reverse their order.
+    """
+    cancelled = jobs.filter(state=CANCELLED, sequence__isnull=False)
+    found = (cancelled.filter(pk__in=batch) for batch in batched(ids, SLICE))
+    names = {name for some in found for name in some.values_list("sequence", flat=True)}
+    found = (cancelled.filter(sequence__in=batch) for batch in batched(names, SLICE))
+    return [pk for some in found for pk in some.order_by("enqueued_at", "pk").values_list("pk", flat=True)]
+
+
+def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
+    """Return those of the ``jobs`` that must be requeued before these, the oldest first.
+
+    A child with "run_anyway" that went first would be free to start until its parent's slice.
+    """
+    latches = Latch.objects.using(jobs.db).filter(if_failed=IfFailed.RUN_ANYWAY)
+    found, level = set[UUID](), set(ids)
+    while level:
+        level = set(_among(jobs, _related(latches, level, "child_id", "parent_id") - found))
+        found |= level
+    return sorted(found)
+
+
+def requeue_start(*, using: str) -> UUID:
+    """Return the ``before`` that takes in all jobs that have ended by now, and no later ones."""
+    last = _nth_end(_ended(sorted(REQUEUEABLE), using), 1) or clock.read(using)
+    return _bookmark(last + _MICROSECOND)
+
+
+CANCELLABLE = Q(state__in=sorted(UNFINISHED))
+REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
+
+#: A job that was cancelled on its own account, or has expired. A parent's requeue doesn't bring it back.
+STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
+
+
+def count(matching: Q, *, using: str) -> Count:
+    """Count the jobs that match, from the newest on, as far as the bounds let it."""
+    return _count(matching, (([window.order_by("-pk")], end) for window, end in _windows(None, using)))
+
+
+def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
+    """Count the jobs that match and may be requeued, as far as the bounds let it."""
+    return _count(
+        matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using), with_keyed=True
+    )
+
+
+def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
+    """Count the jobs that match and were given up, as far as the bounds let it."""
+    return _count(matching, _ended_windows(_only(state, GIVEN_UP), None, using))
+
+
+def _count(
+    matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
+) -> Count:
+    number, examples, keyed = 0, list[UUID](), list[UUID]()
+
+    def so_far(*, exact: bool) -> Count:
+        return Count(
+            number=min(number, MOST_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
+        )
+
+    for seen, (parts, end) in enumerate(windows, start=1):
+        for part in (part.filter(matching) for part in parts):
+            found = part[: MOST_COUNTED + 1 - number].count()
+            ids = cast("Readable[Job]", part).only("pk").readable().values_list("pk", flat=True)
+            examples += ids[: min(found, EXAMPLES - len(examples))]  # an empty slice costs no query
+            keyed += ids.filter(key__isnull=False)[: found if with_keyed else 0]
+            number += found
+            if number > MOST_COUNTED:
+                return so_far(exact=False)
+        if seen == MOST_WINDOWS and end is not None:
+            return so_far(exact=False)
+    return so_far(exact=True)
+
+
+def _step(
+    operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
+) -> Slice:
+    window, end = next(_windows(before, using))
+    ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
+    results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
+    return Slice(results=results, before=ids[-1] if len(ids) == SLICE else end)
+
+
+def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
+    """Yield the jobs below an id in windows, each with its lowest id if there may be more below."""
+    while True:
+        jobs = Job.objects.using(using)
+        rest = jobs.all() if before is None else jobs.filter(pk__lt=before)
+        ends = rest.order_by("-pk").values_list("pk", flat=True)[WINDOW - 1 : WINDOW]
+        end = next(iter(ends), None)
+        yield (rest if end is None else rest.filter(pk__gte=end)), end
+        if end is None:
+            return
+        before = end
+
+
+def _ended(states: list[JobState], using: str) -> list[QuerySet[Job]]:
+    """Return the jobs of each of these states, in the order of the index of finished jobs."""
+    jobs = Job.objects.using(using).order_by(by_instant("finished_at", descending=True))
+    return [jobs.filter(state=each.value) for each in states]
+
+
+def _ended_windows(
+    states: list[JobState], before: datetime | None, using: str
+) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
+    """Yield the jobs that ended before an instant in windows, each with its earliest end if more follow."""
+    ended = _ended(states, using)
+    while True:
+        earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
+        rest = [jobs.filter(earlier) for jobs in ended]
+        ends = [jobs.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW] for jobs in rest]
+        before = max((to_utc(at) for each in ends for at in each if at), default=None)
+        if before is None:
+            yield [*rest, *(jobs.filter(finished_at=None) for jobs in ended)], None  # ended by hand
+            return
+        yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
+
+
+def _nth_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
+    """Return the nth latest end of all these jobs together; None if there are fewer."""
+    ends = [to_utc(at) for jobs in parts for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
+    return sorted(ends)[-nth] if len(ends) >= nth else None
+
+
+_FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+
+
+def _bookmark(at: datetime) -> UUID:
+    """Return an instant as a UUID, the type that callers keep for ``before``. It has no version."""
+    return UUID(int=(at - _FIRST) // _MICROSECOND)
+
+
+def _instant(bookmark: UUID | None) -> datetime | None:
+    return None if bookmark is None else _FIRST + min(bookmark, _bookmark(_LAST)).int * _MICROSECOND

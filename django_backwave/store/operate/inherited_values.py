@@ -1,0 +1,73 @@
+"""What a job that is requeued or copied keeps of the original: its earliest time and its parents."""
+
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models.functions import Coalesce
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.latches import BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.states import SUCCEEDED
+from django_backwave.models import Job, Latch
+from django_backwave.store.database import clock
+from django_backwave.store.latches import queries
+
+
+def too_early(at: Any) -> Q:
+    """Return the condition that a job has never started, and that its due time is still to come.
+
+    Once it has started, its due time is only that of a retry or a wait.
+    """
+    return Q(due_at__gt=at, attempt__lte=Coalesce("unstarted", 0))
+
+
+def for_copies(
+    job_ids: Collection[UUID], at: datetime, *, copy_ids: Mapping[UUID, UUID] | None = None, using: str
+) -> dict[UUID, dict[str, Any]]:
+    """Return the fields of ``NewJob`` that each job's copy keeps.
+
+    ``copy_ids``: the id of the copy of each job that is copied now, which takes its place as a parent.
+    """
+    early = Job.objects.using(using).filter(too_early(at), pk__in=job_ids)
+    due = {pk: to_utc(due_at) for pk, due_at in early.values_list("pk", "due_at")}
+    kept: dict[UUID, dict[str, Any]] = {pk: {"run_after": due.get(pk)} for pk in job_ids}
+    parents: dict[UUID, dict[UUID, int | None]] = {pk: {} for pk in job_ids}
+    for child, parent, option, ended_as, state in _parent_latches(job_ids, using):
+        if_failed = kept[child]["if_failed"] = IfFailed.WAIT if option == HOLD else IfFailed(option)
+        if copy_ids and parent in copy_ids:
+            parents[child][copy_ids[parent]] = None
+        else:
+            parents[child][parent] = _ended_as_for_copy(if_failed, ended_as, state)
+    for pk, ends in parents.items():
+        kept[pk]["after"] = tuple(map(Parent, ends))
+        kept[pk]["ended_parents"] = tuple((parent, end) for parent, end in ends.items() if end is not None)
+    return kept
+
+
+def skips_a_parent(job_ids: Collection[UUID], *, using: str) -> bool:
+    """Whether the copy of one of these jobs would run without the success of a parent that it needed."""
+    kept = for_copies(job_ids, clock.read(using), using=using)
+    return any(end == BY_HAND for fields in kept.values() for _, end in fields["ended_parents"])
+
+
+def _parent_latches(job_ids: Collection[UUID], using: str) -> QuerySet[Latch, Any]:
+    """Return the latches of jobs in the order of their ``after``, with each parent's state or None."""
+    latches = Latch.objects.using(using).filter(child_id__in=job_ids).exclude(queries.only_orders())
+    state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
+    return latches.order_by("pk").values_list("child_id", "parent_id", "if_failed", "ended_as", state)
+
+
+def _ended_as_for_copy(if_failed: IfFailed, ended_as: int | None, state: int | None) -> int | None:
+    """Return ``ended_as`` of a copy's latch, or None to treat the parent as any enqueue does.
+
+    The operator has asked for this run, so an end that would cancel the copy opens the latch, like "run now".
+    A pruned parent keeps its latch, so that ``parents()`` raises instead of leaving it out.
+    """
+    if state is None:
+        return ended_as if ended_as is not None and opens(if_failed, ended_as) else BY_HAND
+    if state == SUCCEEDED:
+        return SUCCEEDED
+    return BY_HAND if cancels(if_failed, state) else None

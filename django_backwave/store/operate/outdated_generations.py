@@ -1,0 +1,57 @@
+"""Warns of requeued jobs whose key has a newer generation: their old arguments may undo its work.
+
+They are refused only on request, because each generation of a key may just as well be work of its own. But
+under ``unique_for="unless_failed"`` all are the same work, and the newest has taken the place of the others.
+So has a replacement, of the job that was cancelled for it.
+"""
+
+from collections.abc import Iterable, Mapping
+from itertools import batched
+from uuid import UUID
+
+from django_backwave.core.outcome import SUPERSEDED_CAUSE
+from django_backwave.logs import get_logger
+from django_backwave.models import Job, Key
+from django_backwave.store.enqueue.unique.keys import BATCH
+
+logger = get_logger("store")
+
+
+def among(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
+    """Return the newest generation of the key, for each of these jobs that is an older one."""
+    found: dict[UUID, UUID] = {}
+    for batch in batched(job_ids, BATCH):
+        keys = _keys_of(batch, using)
+        # The key's row tells even after the newer job has been pruned.
+        newest = dict(Key.objects.using(using).filter(pk__in=keys.values()).values_list("pk", "job_id"))
+        found |= {pk: newest[key_id] for pk, key_id in keys.items() if newest.get(key_id, pk) != pk}
+    return found
+
+
+def superseded(newest: Mapping[UUID, UUID], *, using: str) -> set[UUID]:
+    """Return those old generations, as ``among`` gives them, whose work the newest has taken over."""
+    found: set[UUID] = set()
+    for batch in batched(newest, BATCH):
+        keys = _keys_of(batch, using)
+        rows = Key.objects.using(using).filter(pk__in=keys.values(), supersedes=True)
+        ids = set(rows.values_list("pk", flat=True))
+        found |= {pk for pk, key_id in keys.items() if key_id in ids}
+        replaced = Job.objects.using(using).filter(pk__in=batch, cause=SUPERSEDED_CAUSE)
+        found.update(replaced.values_list("pk", flat=True))
+    return found
+
+
+def _keys_of(job_ids: Iterable[UUID], using: str) -> dict[UUID, UUID]:
+    jobs = Job.objects.using(using).filter(pk__in=job_ids, key__isnull=False)
+    return {pk: Key.id_of(queue, key or "") for pk, queue, key in jobs.values_list("pk", "queue", "key")}
+
+
+def warn(requeued: Mapping[UUID, UUID]) -> None:
+    """Log a warning for each of these old generations, which are given with their keys' newest."""
+    for job_id, newest in requeued.items():
+        logger.warning(
+            "action=old_generation job=%s newest=%s: the requeued job runs with its old arguments, "
+            "after a newer job of its key. Cancel it if they are stale.",
+            job_id,
+            newest,
+        )

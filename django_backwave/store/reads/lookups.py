@@ -1,0 +1,194 @@
+"""Reads jobs, attempts and workers. Use the write alias, because a replica may lag behind."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import cache
+from itertools import batched
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Q
+
+from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, Worker
+from django_backwave.store.common.tags import any_tag
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, loading
+from django_backwave.store.reads.failures import error_path
+
+#: The most live workers that are read. Queues that only further workers serve count as unserved.
+MOST_WORKERS = 5_000
+
+#: Seconds of silence after which a worker no longer counts as alive: three of its announcements.
+SILENCE = 30.0
+
+
+class Record(NamedTuple):
+    """A job with its attempts, oldest first, and its tags."""
+
+    job: Job
+    attempts: list[Attempt]
+    tags: list[Tag]
+
+
+def find(job_id: UUID, *, using: str) -> Record | None:
+    """Return a job's record, or None if there is no such job."""
+    return find_all([job_id], using=using).get(job_id)
+
+
+def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Record]:
+    """Return the records of those of the jobs that exist."""
+    batches = (records(_jobs(batch, using=using), using=using) for batch in batched(job_ids, 500))
+    return {pk: record for batch in batches for pk, record in batch.items()}
+
+
+def records(jobs: Sequence[Job], *, using: str) -> dict[UUID, Record]:
+    """Add attempts and tags to jobs that were read with ``any_tag()`` as ``a_tag``."""
+    found = {job.pk: Record(job, [], []) for job in jobs}
+    for attempt in _attempts([job.pk for job in jobs if job.attempt], using=using):
+        found[attempt.job_id].attempts.append(attempt)
+    for tag in _tags([job.pk for job in jobs if vars(job)["a_tag"] is not None], using=using):
+        found[tag.job_id].tags.append(tag)
+    return found
+
+
+@compiled.once
+def _jobs(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Job.objects.using(using).filter(pk__in=job_ids).annotate(a_tag=any_tag()))
+
+
+@compiled.once
+def _attempts(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Attempt.objects.using(using).filter(job_id__in=job_ids).order_by("number").readable())
+
+
+@compiled.once
+def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Tag.objects.using(using).filter(job_id__in=job_ids).readable())
+
+
+def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
+    """Return a job's attempts, newest first, with ``error_path``. Their other texts need ``secrets``."""
+    attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
+    if not secrets:
+        attempts = attempts.defer("message", "traceback")
+    return list(attempts.annotate(error_path=error_path())[:most])
+
+
+def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
+    """Return the attempts of a job before this one, oldest first."""
+    attempts = Attempt.objects.using(using).filter(job_id=job_id, number__lt=number)
+    return list(attempts.order_by("number").readable())
+
+
+def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
+    """Whether the history has a worker's attempt, or this many newer ones that it may have made way."""
+    there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
+    return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
+
+
+def tags_of(job_id: UUID, *, using: str) -> list[Tag]:
+    """Return the tags of a job."""
+    return list(Tag.objects.using(using).filter(job_id=job_id))
+
+
+def actions_on(job_id: UUID, *, limit: int = 100, using: str) -> list[Action]:
+    """Return what operators did to a job, newest first."""
+    # No order by the key alone: it would tempt the planner to walk the whole table by it.
+    return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk")[:limit])
+
+
+def pauses_of(queue: str, *, using: str) -> list[Pause]:
+    """Return the pauses that may hold jobs of a queue: its own, and those of all job names."""
+    either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME)
+    return list(Pause.objects.using(using).filter(either).order_by("-kind"))
+
+
+def actions_on_pauses(*, limit: int = 20, using: str) -> list[Action]:
+    """Return what operators did to queues and job names, newest first."""
+    actions = Action.objects.using(using).filter(job_id=None, schedule=None, verb__in=("pause", "resume"))
+    return list(actions.order_by("-at", "-pk")[:limit])
+
+
+def actions_on_schedule(schedule_id: str, *, limit: int = 20, using: str) -> list[Action]:
+    """Return what was done to a schedule, newest first."""
+    actions = Action.objects.using(using).filter(job_id=None, schedule=schedule_id)
+    return list(actions.order_by("-at", "-pk")[:limit])
+
+
+def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
+    """Return the workers that were heard of lately, at most ``MOST_WORKERS``."""
+    since = clock.after(clock.read(using, now), -SILENCE)
+    alive = Worker.objects.using(using).filter(seen_at__gt=since)
+    return list(alive.order_by("-seen_at").readable()[:MOST_WORKERS])
+
+
+def live_consumers(at: datetime, *, using: str) -> list[Consumer]:
+    """Return the consumers that were heard of lately."""
+    alive = Consumer.objects.using(using).filter(seen_at__gt=clock.after(at, -SILENCE))
+    return list(alive.order_by("name").readable()[:MOST_WORKERS])
+
+
+def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
+    """Return those of these workers that have a row, by name."""
+    rows = Worker.objects.using(using).filter(pk__in=set(names)).defer("names")
+    return {worker.name: worker for worker in rows}
+
+
+def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
+    """Return pairs of queue and priority with ready jobs: of all queues, or of one; at most ``limit``.
+
+    One statement, which goes through the claim's index from one pair to the next, whatever the number
+    of jobs.
+    """
+    connection = connections[using]
+    # As bytes where text may be none: one word that is no UTF-8 would fail the whole statement.
+    word = "CAST(queue AS BLOB)" if connection.vendor == "sqlite" else "queue"
+    sql = _tracks_sql(connection.ops.quote_name(Job._meta.db_table), word, one=queue is not None)
+    with connection.cursor() as cursor:
+        cursor.execute(sql, {"queue": queue, "limit": limit})
+        return list(_sound_tracks(cursor.fetchall()))
+
+
+def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
+    """Leave out what somebody has written by hand in the place of a queue or a priority."""
+    for name, priority in rows:
+        with suppress(UnicodeDecodeError):
+            queue = name.decode() if isinstance(name, bytes) else name
+            if isinstance(priority, int):
+                yield queue, priority
+
+
+@cache
+def _tracks_sql(table: str, word: str, *, one: bool) -> str:
+    ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
+    # Ordering one queue by its name would be no order, and PostgreSQL might read the table instead.
+    queues = (
+        f"SELECT (SELECT j.queue {ready} AND j.queue = %(queue)s ORDER BY j.priority LIMIT 1) AS queue, "
+        "1 AS n"
+        if one
+        else f"""
+            SELECT (SELECT j.queue {ready} ORDER BY j.queue LIMIT 1) AS queue, 1 AS n
+             UNION ALL
+            SELECT (SELECT j.queue {ready} AND j.queue > held.queue ORDER BY j.queue LIMIT 1), held.n + 1
+              FROM held WHERE held.queue IS NOT NULL AND held.n < %(limit)s"""
+    )
+    # Scalar sub-selects, for all of our databases take them in a recursion.
+    return f"""
+        WITH RECURSIVE held AS ({queues}), track AS (
+            SELECT held.queue,
+                   (SELECT j.priority {ready} AND j.queue = held.queue ORDER BY j.priority LIMIT 1)
+                       AS priority
+              FROM held WHERE held.queue IS NOT NULL
+             UNION ALL
+            SELECT track.queue,
+                   (SELECT j.priority {ready} AND j.queue = track.queue AND j.priority > track.priority
+                     ORDER BY j.priority LIMIT 1)
+              FROM track WHERE track.priority IS NOT NULL
+        )
+        SELECT {word}, priority FROM track WHERE priority IS NOT NULL LIMIT %(limit)s
+    """

@@ -1,0 +1,115 @@
+"""The marks of a Celery task's job: which attempt has started it, and when it was revoked or requeued.
+
+Most tasks must start at most once. The history can't tell whether one has, because a claim is no start. So
+each start writes a mark through the fence.
+
+Outcomes are written in batches, so a worker that dies leaves quick tasks that have succeeded without one. The
+mark of a start therefore also names the attempt that has just succeeded in the same thread.
+"""
+
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from uuid import UUID
+
+from django.db.models import TextField
+from django.db.models.functions import Cast
+
+from django_backwave.core.celery import SCHEMA
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job, Lease, Mark, Worker
+from django_backwave.models.fields import EncodedJSON
+from django_backwave.models.lease import LeaseQuerySet
+from django_backwave.store.database import clock
+from django_backwave.store.running import marks
+
+#: The names of the marks. Each holds the number of the job's last attempt at that time.
+STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeued"
+
+#: So many marks after a task's own are searched for the one that tells of its success. No index has it.
+SEARCHED = 50_000
+
+
+def start(key: AttemptKey, *, after: AttemptKey | None = None, worker: str, using: str) -> bool:
+    """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested.
+
+    ``after``: an attempt whose task has succeeded.
+    """
+    result = EncodedJSON(encode_json([_name(after)])) if after else None
+    return marks.put(key, STARTED, result=result, unless_cancelled=True, worker=worker, using=using)
+
+
+def is_unwanted(key: AttemptKey, *, using: str) -> bool:
+    """Whether a running attempt has been cancelled or revoked."""
+    cancelled = Job.objects.using(using).filter(pk=key.job_id, cancel_requested_at__isnull=False)
+    return cancelled.exists() or marks_of(key.job_id, using=using).get(REVOKED) == key.attempt
+
+
+def asked_to_stop(*, using: str) -> LeaseQuerySet:
+    """Return the running tasks whose cancel was requested."""
+    leases: LeaseQuerySet = Lease.objects.using(using)
+    # ORDER BY forces the index of leases. Without it, PostgreSQL may read the whole table to find nothing.
+    return leases.filter(
+        lease_expires_at__isnull=False, schema=SCHEMA, cancel_requested_at__isnull=False
+    ).order_by("lease_expires_at")
+
+
+def asked_to_stop_unheard(*, since: datetime, using: str) -> LeaseQuerySet:
+    """Return those of ``asked_to_stop`` whose worker has not reported since that time."""
+    alive = Worker.objects.using(using).filter(seen_at__gt=since)
+    return asked_to_stop(using=using).exclude(worker__in=alive.values("name"))
+
+
+def has_succeeded(key: AttemptKey, *, using: str) -> bool:
+    """Whether the start of another task tells that this attempt's task has succeeded."""
+    starts = Mark.objects.using(using).filter(name=STARTED)
+    own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
+    # The search is in the text, because a mark that 0.3 wrote may name two attempts.
+    naming = starts.alias(text=Cast("result", TextField())).filter(text__contains=encode_json(_name(key)))
+    return any(naming.filter(pk__range=(pk, pk + SEARCHED)).exists() for pk in own)
+
+
+def _name(key: AttemptKey) -> str:
+    return f"{key.job_hex}/{key.attempt}"
+
+
+def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
+    """Write a mark for each of these jobs, whose rows the caller has locked."""
+    if not attempts:
+        return
+    rows, at = Mark.objects.using(using), clock.instant(using)
+    # By primary key: on MySQL an UPDATE that finds nothing locks a gap, and so does an INSERT after a DELETE.
+    old = dict(rows.filter(job_id__in=attempts, name=name).values_list("job_id", "pk"))
+    new = [
+        Mark(old.get(id), job_id=id, name=name, attempt=each, begun_at=at) for id, each in attempts.items()
+    ]
+    rows.bulk_update([each for each in new if each.job_id in old], ["attempt", "begun_at"])
+    rows.bulk_create([each for each in new if each.job_id not in old])
+
+
+def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
+    """Let the tasks among these jobs start afresh. The caller has locked their rows."""
+    tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
+    mark(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
+
+
+def marks_of(job_id: UUID, *, using: str) -> dict[str, int]:
+    """Return the attempt in each mark of a job, by the mark's name."""
+    return dict(Mark.objects.using(using).filter(job_id=job_id).values_list("name", "attempt"))
+
+
+def first_started_at(job_ids: Collection[UUID], *, using: str) -> dict[UUID, datetime]:
+    """Return the instant of the first start, for each of these jobs that has had one."""
+    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED)
+    return dict(found.values_list("job_id", "begun_at"))
+
+
+def started(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+    """Return the last attempt that has started, for each of these jobs that has one."""
+    return marked(STARTED, job_ids, using=using)
+
+
+def marked(name: str, job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+    """Return the attempt in a mark, for each of these jobs that has it."""
+    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=name)
+    return dict(found.values_list("job_id", "attempt"))

@@ -1,0 +1,107 @@
+"""Marks: what earlier attempts of a job have begun or done, by ``once()`` or as a step.
+
+Each is written by one statement, which locks the job's row and asks the fence. So it needs no transaction, in
+which a frozen worker would keep that row locked.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cache
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job, Mark
+from django_backwave.models.fields import InstantField
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.postgres import plan_cache
+
+_INSTANT = InstantField()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Marked:
+    """The state of a mark before this attempt. ``first``: there was no mark."""
+
+    first: bool
+    done: bool = False
+    result: Any = None
+
+
+def begin(
+    key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
+) -> Marked | None:
+    """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
+    if put(key, name, overwrite=False, worker=worker, using=using, now=now):
+        return Marked(first=True)
+    # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
+    mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
+    if mark is None or not fence.still_held([key], worker, using=using, now=now):
+        return None
+    return Marked(first=False, done=mark.done_at is not None, result=mark.result)
+
+
+def put(
+    key: AttemptKey,
+    name: str,
+    *,
+    overwrite: bool = True,
+    unless_cancelled: bool = False,
+    worker: str,
+    using: str,
+    now: datetime | None = None,
+    **given: Any,
+) -> bool:
+    """Write a mark, and return whether the fence let it through.
+
+    ``given`` may have ``done``, and the mark's columns: ``result`` as JSON text. The others stay as they are.
+    A mark that is done stays as it is. Without ``overwrite`` so does any other, and then this returns False.
+    """
+    connection = connections[using]
+    if clock.is_virtual() or connection.vendor == "sqlite":
+        now = clock.read(using, now)
+    values = {**given, "id": key.job_hex, "attempt": key.attempt, "worker": worker, "name": name, "now": now}
+    for column in ("begun_at", "until", "now"):
+        if values.get(column):
+            values[column] = _INSTANT.get_db_prep_value(values[column], connection)
+    sql = _put_sql(connection.vendor, now is None, overwrite, unless_cancelled, tuple(given))
+    if connection.vendor == "postgresql":
+        return bool(plan_cache.write("mark", sql, values, using=using))
+    with connection.cursor() as cursor:
+        cursor.execute(sql, values)
+        return bool(cursor.rowcount)
+
+
+@cache
+def _put_sql(
+    vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool, given: tuple[str, ...]
+) -> str:
+    marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
+    cast = "::timestamptz" if vendor == "postgresql" else ""
+    instant = f"%(now)s{cast}" if not is_real else "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
+    begun_at = f"COALESCE(%(begun_at)s{cast}, {instant})" if "begun_at" in given else instant
+    changing = {
+        each: f"%({each})s{cast * (each == 'until')}" for each in given if each not in ("begun_at", "done")
+    }
+    changing["attempt"] = "j.attempt"
+    if "done" in given:  # last, because MySQL assigns from left to right
+        changing["done_at"] = f"CASE WHEN %(done)s THEN {instant} END"
+    again = ", ".join(
+        f"{f'{marks}.' * is_mysql}{column} = CASE WHEN {marks}.done_at IS NULL "
+        f"THEN {value if is_mysql else f'EXCLUDED.{column}'} ELSE {marks}.{column} END"
+        for column, value in changing.items()
+    )
+    if is_mysql:
+        conflict = f"ON DUPLICATE KEY UPDATE {again}" if overwrite else ""
+    else:
+        conflict = f"ON CONFLICT (job_id, name) DO {f'UPDATE SET {again}' if overwrite else 'NOTHING'}"
+    lock = {"postgresql": "FOR NO KEY UPDATE", "mysql": "FOR UPDATE", "sqlite": ""}[vendor]
+    return f"""
+        INSERT {"IGNORE" * (is_mysql and not overwrite)} INTO {marks}
+               (job_id, name, begun_at, {", ".join(changing)})
+        SELECT j.id, %(name)s, {begun_at}, {", ".join(changing.values())}
+          FROM {Job._meta.db_table} j
+         WHERE {fence.guard_of_one(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
+        {lock} {conflict}"""

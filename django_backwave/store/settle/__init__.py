@@ -1,0 +1,1 @@
+"""Writes the outcomes of attempts through the fence. Start at ``settle.py``."""

@@ -1,0 +1,326 @@
+"""Atomic completion (G7): a handler's own writes and its fenced success in one transaction.
+
+The one case in which effects happen exactly once: the fenced UPDATE is the last statement before COMMIT, so
+either both are there or neither is. A worker whose lease is lost commits nothing, the handler's writes too.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django.db import Error, OperationalError, connections
+
+from django_backwave.core.operation import Disposition
+from django_backwave.core.protocol import Report
+from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.exceptions import NotAtomic
+from django_backwave.models import Job
+from django_backwave.store import fence
+from django_backwave.store.database import attempt_sessions, clock
+from django_backwave.store.database.errors import (
+    is_unable,
+    lock_timed_out,
+    lost_deadlock,
+    notify_queue_full,
+    one_line,
+)
+from django_backwave.store.database.locking import is_postgres, waiting
+from django_backwave.store.database.open_transactions import begin_with
+from django_backwave.store.database.transactions import committing, when_committed
+from django_backwave.store.settle.settle import complete
+
+#: Seconds between two calls of ``waits`` while an atomic job waits for its turn on SQLite.
+ASK_EVERY = 0.1
+
+#: The longest pause between two atomic jobs, in seconds: a little more than SQLite ever sleeps between two
+#: tries for its write lock.
+GAP = 0.12
+
+#: Bounds the wait of a step's mark for the job's row, and for how long a worker that freezes keeps that row.
+LAST_BOUNDS = (
+    "SELECT set_config('lock_timeout', '10s', true), "
+    "set_config('idle_in_transaction_session_timeout', '10s', true)"
+)
+
+
+class _Turn:
+    """SQLite has one writer at a time, and atomic jobs of a process take turns here.
+
+    Waiting at BEGIN would end in "database is locked". After each job, the database stays free for as long as
+    that job held it, up to ``GAP``. Heartbeats and web requests only poll for the lock, and would otherwise
+    never find it free.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._free_until = 0.0
+
+    @contextmanager
+    def taken(self, waits: Callable[[], object]) -> Iterator[None]:
+        while not self._lock.acquire(timeout=ASK_EVERY):
+            waits()
+        try:
+            # At most GAP: a test may have frozen the clock at a time far ahead.
+            time.sleep(min(GAP, max(0.0, self._free_until - clock.monotonic())))
+            begun = clock.monotonic()
+            try:
+                yield
+            finally:
+                ended = clock.monotonic()
+                self._free_until = ended + min(ended - begun, GAP)
+        finally:
+            self._lock.release()
+
+
+_turns: dict[str, _Turn] = {}
+
+
+def _turn(using: str) -> _Turn:
+    """Return the alias's ``_Turn``. Two threads that ask at once get the same one."""
+    return _turns.setdefault(using, _Turn())
+
+
+def turn(using: str, waits: Callable[[], object]) -> AbstractContextManager[None]:
+    """Take this process's turn on SQLite for an atomic job whose transaction is in a runner."""
+    return _turn(using).taken(waits) if connections[using].vendor == "sqlite" else nullcontext()
+
+
+class LeaseGone(Exception):
+    """The fence refused: everything in the transaction is rolled back."""
+
+
+class DatabaseBusy(Exception):
+    """The transaction could not begin, or the job's row stayed locked: nothing was written."""
+
+
+def cause_of(error: BaseException) -> BaseException:
+    """Return the database's error behind a DatabaseBusy, and any other error as it is."""
+    return (error.__cause__ or error) if isinstance(error, DatabaseBusy) else error
+
+
+class CompletionState:
+    """How far an atomic completion has come. ``written``: the fenced UPDATE matched, so COMMIT may land."""
+
+    def __init__(self) -> None:
+        self.written = False
+
+
+@contextmanager
+def completing(
+    completion: CompletionState,
+    job: Claimed,
+    *,
+    worker: str,
+    report: Callable[[], Report],
+    using: str,
+    now: datetime | None = None,
+    waits: Callable[[], object] = lambda: None,
+) -> Iterator[None]:
+    """Run a block and the success of its job in one transaction, outermost and READ COMMITTED.
+
+    ``report`` is called at the end of the block. ``waits`` is called now and then while other atomic jobs
+    have their turn, and can end the wait by raising.
+
+    Raises DatabaseBusy if the transaction cannot begin, or somebody else keeps the job's row locked;
+    LeaseGone if the fence refuses; NotAtomic if the block has closed or broken the transaction. Whatever the
+    block raises rolls back, too. After any exception with ``completion.written`` set, only the job's history
+    says whether COMMIT has landed.
+    """
+    with _busy_at_commit(completion), handlers_transaction(using, waits, of=job.key):
+        if not _may_begin(job, worker, using, now):
+            raise LeaseGone
+        with kept_open(using):
+            yield
+        if not _complete(report(), worker=worker, using=using, now=now):
+            raise LeaseGone
+        completion.written = True
+
+
+@contextmanager
+def stepping(
+    job: Claimed,
+    write: Callable[[datetime | None], bool],
+    *,
+    worker: str,
+    using: str,
+    waits: Callable[[], object],
+) -> Iterator[None]:
+    """Run a block and ``write``, the fenced write of its step's mark, in one transaction (G19).
+
+    It raises as ``completing`` does. ``write`` gets the instant by which to judge the lease, or None for now.
+    """
+    with handlers_transaction(using, waits, of=job.key):
+        # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
+        began = clock.read(using) if connections[using].vendor == "sqlite" else None
+        if not _may_begin(job, worker, using, began):
+            raise LeaseGone
+        with kept_open(using):
+            yield
+        if is_postgres(using):
+            with connections[using].cursor() as cursor:
+                # A constraint that fails here is the step's failure.
+                cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        bound(using)
+        with _busy_if_locked():
+            if not write(began):
+                raise LeaseGone
+
+
+def bound(using: str) -> None:
+    """Call this before a handler's transaction locks its job's row, so that a frozen worker lets go of it."""
+    if is_postgres(using):
+        with connections[using].cursor() as cursor:
+            cursor.execute(LAST_BOUNDS)
+
+
+def lock_job(job_id: UUID, *, using: str) -> None:
+    """Make a cancel wait for the end of a handler's transaction, if one is open. Raises DatabaseBusy."""
+    if connections[using].in_atomic_block:
+        bound(using)
+        with _busy_if_locked():
+            list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
+
+
+@contextmanager
+def handlers_transaction(
+    using: str, waits: Callable[[], object] = lambda: None, *, of: AttemptKey | None = None
+) -> Iterator[None]:
+    """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin.
+
+    ``of``: the attempt whose name it gets, if any.
+    """
+    with ExitStack() as own_turn:
+        own_turn.enter_context(_own_turn(using, waits))
+        with _begun(using, of):
+            # An ``on_commit`` function that takes long must not hold up the other atomic jobs.
+            when_committed(connections[using], own_turn.close)
+            yield
+
+
+@contextmanager
+def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
+    """Raise DatabaseBusy if COMMIT is refused through no fault of the job's.
+
+    SQLite's readers hold a lock, the NOTIFY queue is full, or another node of a cluster has written first.
+    """
+    try:
+        yield
+    except OperationalError as error:
+        applied = getattr(error, "disposition", None) is not Disposition.KNOWN_NOT_APPLIED
+        is_busy = lock_timed_out(error) or notify_queue_full(error) or lost_deadlock(error)
+        if applied or not completion.written or not is_busy:
+            raise
+        completion.written = False
+        raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error
+
+
+@contextmanager
+def _own_turn(using: str, waits: Callable[[], object]) -> Iterator[None]:
+    if connections[using].vendor != "sqlite":
+        yield
+        return
+    with _turn(using).taken(waits):
+        yield
+
+
+@contextmanager
+def _begun(using: str, of: AttemptKey | None) -> Iterator[None]:
+    connection = connections[using]
+    with _busy_if_unreachable():
+        if not connection.in_atomic_block and not connection.get_autocommit():
+            raise NotAtomic(
+                f"Autocommit is off on {using!r}, so there is no transaction to begin and to commit. "
+                "Leave it on."
+            )
+        if connection.vendor == "mysql":
+            _read_committed(using)  # on MySQL this sets the level of the next transaction
+    with ExitStack() as stack:
+        with _busy_if_unreachable():
+            stack.enter_context(committing(using, durable=True))
+        if is_postgres(using):
+            # In a stricter level the job's own heartbeat would make its completion fail, always.
+            first = "" if of is None else attempt_sessions.naming(of)
+            with _busy_if_unreachable():
+                if not begin_with(connection, first, level="READ COMMITTED"):
+                    _read_committed(using)
+        yield
+
+
+@contextmanager
+def _busy_if_unreachable() -> Iterator[None]:
+    """Raise DatabaseBusy for a database error before the handler has run, so that no failure counts."""
+    try:
+        yield
+    except Error as error:
+        if not is_unable(error):
+            raise
+        raise DatabaseBusy(one_line(error)) from error
+
+
+def _read_committed(using: str) -> None:
+    """Set the level. This also finds a dead connection before the handler runs."""
+    with connections[using].cursor() as cursor:
+        cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+
+
+def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
+    """On SQLite, check the fence first: the transaction blocks the heartbeat, and the lease may end."""
+    if connections[using].vendor != "sqlite":
+        return True
+    return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
+
+
+@contextmanager
+def kept_open(using: str) -> Iterator[None]:
+    """Surround a handler. Raises NotAtomic if its writes would not commit with the open transaction."""
+    connection: Any = connections[using]
+    depth = len(connection.savepoint_ids)
+    closed = (
+        f"The handler closed the connection to {using!r} inside its transaction, so its writes are lost. "
+        "Remove close_old_connections() or connection.close(): workers and consumers see to that."
+    )
+    try:
+        yield
+    except (Error, connection.Database.Error) as error:  # mysqlclient's own comes from closing a cursor
+        if connection.closed_in_transaction:  # its next query would look like an outage
+            raise NotAtomic(closed) from error
+        raise
+    else:
+        same = connections[using] is connection and not connection.closed_in_transaction
+        if not same or not connection.in_atomic_block:
+            raise NotAtomic(closed)
+    finally:
+        # Drop the atomic() blocks that the handler left open, or our exit would end one of those instead.
+        left_open = len(connection.savepoint_ids) - depth
+        for _ in range(left_open):
+            connection.savepoint_ids.pop()
+            connection.atomic_blocks.pop()
+    if left_open > 0:
+        raise NotAtomic(f"The handler left an atomic() block open on {using!r}. Use it in a with statement.")
+    if connection.needs_rollback:
+        raise NotAtomic(
+            f"The transaction on {using!r} was marked to be rolled back, by set_rollback(True) or by a "
+            "database error that was caught within it, so its writes cannot be committed. Raise an "
+            "exception to fail; catch a database error outside of an atomic() block of its own."
+        ) from connection.rollback_exc
+
+
+def _complete(report: Report, *, worker: str, using: str, now: datetime | None) -> bool:
+    with _busy_if_locked():
+        return complete(report, worker=worker, using=using, now=now)
+
+
+@contextmanager
+def _busy_if_locked() -> Iterator[None]:
+    try:
+        yield
+    except OperationalError as error:
+        if lock_timed_out(error) or lost_deadlock(error):
+            raise DatabaseBusy(
+                f"somebody else keeps a row locked that the job's completion needs: {one_line(error)}"
+            ) from error
+        raise

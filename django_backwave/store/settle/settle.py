@@ -1,0 +1,348 @@
+"""Settle: write the outcomes of attempts, each through the fence, a batch in one transaction (G5).
+
+The job's new state, its attempt row and its output commit together with the fenced UPDATE or not at all.
+The fence lets a write through only while this worker's attempt holds the job's unexpired lease.
+
+A worker sends a ``Report`` for each attempt that has ended. It becomes a ``Settlement``, the values to write,
+and is answered with a ``Verdict``, which says whether they were written.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from operator import attrgetter
+
+from django_backwave import add_ons
+from django_backwave.core.outcome import (
+    CUT_OFF_MESSAGE,
+    DATA_REFUSED,
+    InDoubt,
+    Released,
+    Snoozed,
+    Unroutable,
+    path_of_class,
+)
+from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Attempt, Job
+from django_backwave.store import fence, sequences
+from django_backwave.store.claim.claim import claim, sorted_result, with_windows
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.common.reactions import react
+from django_backwave.store.common.settlements import CompletionResult, Settlement, settlement_of
+from django_backwave.store.database import notify
+from django_backwave.store.database.errors import refuses_data
+from django_backwave.store.database.locking import by_primary_key, skip_locked, writing
+from django_backwave.store.engines import engine
+from django_backwave.store.latches.unblock import unblock_children
+from django_backwave.store.limits import gates
+
+
+def settle(
+    reports: Sequence[Report],
+    *,
+    worker: str,
+    unroutable_grace: float,
+    using: str,
+    now: datetime | None = None,
+) -> dict[AttemptKey, Verdict]:
+    """Write the outcomes that the fence lets through, and return a verdict for each report.
+
+    A job whose cancel was requested becomes CANCELLED, unless it succeeded (G8). An attempt's tags, and the
+    progress that no heartbeat has written, are written with its outcome. If the database refuses the data of
+    one outcome, that attempt is recorded as failed with that cause, and the others are still written.
+
+    Two verdicts leave the job as it is. LOCKED: somebody else has locked the row, so the driver sends the
+    report again, with ``passed_over``. STALE: the attempt has lost its lease, so the report is dropped.
+
+    ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
+    """
+    _update_gates(reports, using, now)
+    ordered = _in_lock_order(reports)
+    verdicts = _resolve_in_doubt(ordered, worker=worker, using=using)
+    settlements = [
+        settlement_of(report, unroutable_grace=unroutable_grace)
+        for report in ordered
+        if report.job.key not in verdicts
+    ]
+    if not settlements:
+        return verdicts
+    verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
+    _wake_others(settlements, verdicts, using=using)
+    verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
+    # A write without follow-up skips a job that has got its first child since the claim, which looks like a
+    # locked row. So try those again. ``passed_over`` asks for follow-up, and so also ends this recursion.
+    again = [
+        each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
+    ]
+    if again and not _may_need_follow_up(settlements):
+        verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
+    return verdicts
+
+
+def settle_and_claim(
+    reports: Sequence[Report],
+    request: ClaimRequest,
+    *,
+    worker: str,
+    unroutable_grace: float,
+    using: str,
+    now: datetime | None = None,
+) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+    """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
+
+    Only PostgreSQL has that statement. It can't resolve a commit in doubt, unblock children or enqueue
+    reactions, so a batch that may need one of those takes two calls. A job that has got its first child since
+    the claim is LOCKED here, and is written when the driver sends its report again.
+
+    If this raises, both may have been applied, or neither, or the settle alone.
+    """
+    in_one_statement = engine(using).settle_and_claim
+    in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
+    settlements = [
+        settlement_of(report, unroutable_grace=unroutable_grace) for report in _in_lock_order(reports)
+    ]
+    if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements):
+        _update_gates(reports, using, now)
+        windowed = with_windows(request, using=using, now=now)
+        try:
+            verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
+        except Exception as error:
+            if not refuses_data(error):
+                raise
+            # Nothing was written. Go on to the two calls, where ``settle`` finds the outcome at fault.
+        else:
+            _wake_others(settlements, verdicts, using=using)
+            verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
+            return verdicts, sorted_result(windowed, result)
+    verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
+    return verdicts, claim(request, worker=worker, using=using, now=now)
+
+
+def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
+    """Write an atomic job's success in the caller's open transaction.
+
+    Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
+    nothing was written, and the caller must roll back. On SQLite the caller must have checked the fence at
+    the start of the transaction, because the lease's end is not checked here.
+    """
+    settlement = settlement_of(report, unroutable_grace=0.0)
+    completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
+    if completion is CompletionResult.HAS_CHILDREN:
+        with by_primary_key(using):  # or MySQL may choose an index that locks other jobs
+            unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
+    if report.job.sequence and completion is not CompletionResult.STALE:
+        with by_primary_key(using):
+            sequences.advance([report.job.sequence], using=using, now=now)
+    return completion is not CompletionResult.STALE
+
+
+def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
+    """Update the gates of jobs that ran under a limit. A gate is the row that decides when such jobs start.
+
+    A handler that raised ``SlowDown`` (a snooze that ``closes``) keeps its gate closed for some seconds. That
+    must precede the outcome, or the next job would start at once and call the same overloaded service. An
+    unroutable job never reached a handler, nor did one that is released unstarted, so the rate limit gets
+    its start back.
+
+    These writes are not fenced, since they are true of a stale attempt too. If a report is sent again, its
+    start is not given back twice, and its gate's seconds count anew.
+    """
+    slowed = (
+        (each.job.gate, each.outcome.seconds)
+        for each in reports
+        if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
+    )
+    gates.close(slowed, using=using, now=now)
+    gates.give_back((each.job for each in reports if each.job.paces and _is_unrun(each)), using=using)
+
+
+def _is_unrun(report: Report) -> bool:
+    outcome = report.outcome
+    return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
+
+
+def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
+    """Whether more than the outcomes may have to be written in the same transaction.
+
+    A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
+    at the claim. ``passed_over`` is set if an earlier write skipped its row, perhaps because it has got one
+    since. And a job that is given up (dead-lettered or quarantined) may have a reaction: a job to enqueue.
+    One that begins to wait for an event may have to be woken at once. One in a sequence frees the next.
+    """
+    return any(
+        each.report.job.latching
+        or each.report.passed_over
+        or each.decision.state in GIVEN_UP
+        or each.receives
+        or each.report.job.sequence
+        for each in settlements
+    )
+
+
+def _write(
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Write the outcomes and their follow-up, and return verdicts for the written ones only.
+
+    Most batches need no follow-up, and so no outer transaction. The engine then skips every job that is a
+    parent, whose children would stay blocked. ``with_parents`` makes it write those jobs too.
+    """
+    if not _may_need_follow_up(settlements):
+        return engine(using).settle(settlements, worker=worker, using=using, now=now)
+    with writing(using):
+        verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
+        written = [each for each in settlements if each.key in verdicts]
+        # This leaves alone the jobs that have no children, or that are to run again.
+        unblock_children(
+            [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
+            succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
+            using=using,
+            now=now,
+        )
+        if names := [each.report.job.sequence for each in written if each.report.job.sequence]:
+            sequences.advance(names, using=using, now=now)
+        applied = [each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED]
+        if receiving := [each.job_id for each in applied if each.receives]:
+            add_ons.call("receiving", receiving, using=using, now=now)
+        react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
+    return verdicts
+
+
+def _wake_others(
+    settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
+) -> None:
+    """Notify idle workers of jobs that are READY again because this worker stops, or had no slot for them."""
+    back = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
+    notify.wake({s.report.job.queue for s in back}, using=using)
+
+
+def _in_lock_order(reports: Sequence[Report]) -> list[Report]:
+    """Sort reports by job id, the order in which everybody locks jobs, so that nobody deadlocks."""
+    return sorted(reports, key=attrgetter("job.key"))
+
+
+def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> dict[AttemptKey, Verdict]:
+    """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have landed.
+
+    The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
+    open. One that was rolled back gets no verdict here, so the caller writes it as a failure.
+    """
+    doubtful = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
+    if not doubtful:
+        return {}
+    # A recorded failure is APPLIED: an earlier settle wrote it, and its reply was lost.
+    verdicts = _judge_by_history(doubtful, if_succeeded=Verdict.LANDED, worker=worker, using=using)
+    return {key: verdict for key, verdict in verdicts.items() if verdict is not Verdict.STALE}
+
+
+def _write_or_split(
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Write a batch. If the database refuses its data, write one by one, and the refused ones as failures."""
+    try:
+        return _write(settlements, worker=worker, using=using, now=now)
+    except Exception as error:
+        if not refuses_data(error):
+            raise
+        if len(settlements) > 1:
+            one_by_one = [_write_or_split([s], worker=worker, using=using, now=now) for s in settlements]
+            return {key: verdict for each in one_by_one for key, verdict in each.items()}
+        written = _write_failure(_as_failure(settlements[0], error), worker=worker, using=using, now=now)
+        return {
+            key: Verdict.REFUSED if verdict is Verdict.APPLIED else verdict
+            for key, verdict in written.items()
+        }
+
+
+def _write_failure(
+    settlement: Settlement, *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Write the failure that replaces a refused outcome. If that is refused too, write the job's row alone.
+
+    That happens if somebody has inserted an attempt row with this number by hand, which must not keep the
+    job RUNNING forever.
+    """
+    try:
+        return _write([settlement], worker=worker, using=using, now=now)
+    except Exception as error:
+        if not refuses_data(error):
+            raise
+        return _write([settlement.bare()], worker=worker, using=using, now=now)
+
+
+def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
+    """Turn an outcome that the database refuses into a failure that it can store."""
+    kind = type(error)
+    text = ascii(str(error))[1:-1][:1000]  # escaped, because the message may quote the refused data
+    info = replace(
+        DATA_REFUSED.error,
+        class_path=path_of_class(kind),
+        message=f"{DATA_REFUSED.error.message}: {text}",
+    )
+    return settlement_of(
+        settlement.report._replace(outcome=replace(DATA_REFUSED, error=info)), unroutable_grace=0.0
+    )
+
+
+def _with_unwritten(
+    verdicts: dict[AttemptKey, Verdict],
+    settlements: list[Settlement],
+    *,
+    worker: str,
+    using: str,
+    now: datetime | None,
+) -> dict[AttemptKey, Verdict]:
+    """Add a verdict for each settlement that the engine did not write."""
+    rest = [each for each in settlements if each.key not in verdicts]
+    if not rest:
+        return verdicts
+    return verdicts | _judge_unwritten(rest, worker=worker, using=using, now=now)
+
+
+def _judge_unwritten(
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Find out why these were not written: LOCKED if the attempt still holds its lease, otherwise STALE.
+
+    A report that was ``sent_before`` may only look stale, because an earlier write ended the lease and its
+    reply was lost. The job's history decides that.
+    """
+    held = fence.still_held([s.key for s in settlements], worker, using=using, now=now)
+    verdicts = {s.key: Verdict.LOCKED if s.key in held else Verdict.STALE for s in settlements}
+    resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is Verdict.STALE]
+    if resent:
+        verdicts |= _judge_by_history(resent, if_succeeded=Verdict.APPLIED, worker=worker, using=using)
+    return verdicts
+
+
+def _judge_by_history(
+    keys: list[AttemptKey], *, if_succeeded: Verdict, worker: str, using: str
+) -> dict[AttemptKey, Verdict]:
+    """Return verdicts by the attempt rows that earlier writes left in the history.
+
+    An attempt without a row is STALE, or LOCKED if somebody has locked its job: that may be the earlier
+    write, still committing. So the jobs are locked before the attempt rows are read.
+    """
+    verdict_of = {
+        AttemptOutcome.SUCCEEDED.value: if_succeeded,
+        AttemptOutcome.CANCELLED.value: Verdict.CANCELLED,
+    }
+    job_ids = [key.job_id for key in keys]
+    with writing(using):
+        jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
+        free = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
+        locked_by_others = set(jobs.values_list("pk", flat=True)) - free
+        rows = (
+            Attempt.objects.using(using)
+            .filter(job_id__in=job_ids, worker=worker)
+            .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
+            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)  # and that one too
+            .values_list("job_id", "number", "outcome")
+        )
+        recorded = {
+            AttemptKey(job_id, n): verdict_of.get(outcome, Verdict.APPLIED) for job_id, n, outcome in rows
+        }
+    unrecorded = {key: Verdict.LOCKED if key.job_id in locked_by_others else Verdict.STALE for key in keys}
+    return {key: recorded.get(key, verdict) for key, verdict in unrecorded.items()}

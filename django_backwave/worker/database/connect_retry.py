@@ -1,0 +1,166 @@
+"""Makes a thread wait inside its connect while the server has no connection to spare, as for a pool.
+
+So a handler neither fails nor repeats what it has done so far. It gets a connection that another slot lends,
+or a new one, whichever comes first.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import cache, partial, wraps
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.utils import load_backend
+
+from django_backwave import system
+from django_backwave.store.database.errors import NoRoom, is_full, may_be_full, one_line
+from django_backwave.worker import clock
+from django_backwave.worker.database import (
+    connect_timeout,
+    leaked_connections,
+    reserved,
+    shortage,
+    slot_connections,
+)
+from django_backwave.worker.database.connect_timeout import Patience
+from django_backwave.worker.database.connections import answers
+from django_backwave.worker.database.external_pooler import Opener
+from django_backwave.worker.database.sessions import is_own
+from django_backwave.worker.database.shortage import Refusal
+
+#: Seconds of waiting after which a slot asks for room. Until then, it hopes for a hand-over.
+ROOM_AFTER = 2.0
+
+#: Only for these aliases does a handler wait. A full database of less importance must not fill all slots.
+waited_for = {DEFAULT_DB_ALIAS}
+
+#: In a runner, it passes refusals on to the worker, which knows the other slots.
+_report: Callable[[Refusal], None] | None = None
+
+
+@cache
+def install() -> None:
+    """Make this process's connects wait while their server is full.
+
+    Django has no hook before a connect, so this wraps the method by which each backend opens a connection.
+    """
+    system.at_fork(after_in_child=_forget_parent)
+    for engine in {settings["ENGINE"] for settings in connections.settings.values()}:
+        backend = load_backend(engine).DatabaseWrapper
+        if backend.vendor in ("postgresql", "mysql"):
+            backend.get_new_connection = _wrapped(backend, backend.get_new_connection)
+
+
+def report_to(worker: Callable[[Refusal], None] | None) -> None:
+    """Call this in a runner."""
+    global _report
+    _report = worker
+
+
+def refused(refusal: Refusal, waiter: slot_connections.Waiter | None = None) -> None:
+    """In the worker, log a refusal, and make room if the waiting thread asks for that."""
+    shortage.log(refusal)
+    if refusal.room_since is not None:
+        slot_connections.ask_for_room(refusal.room_since, waiter)
+
+
+def _wrapped(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(connect)
+    def get_new_connection(connection: Any, conn_params: dict[str, Any]) -> Any:
+        # A pool does its own waiting, and a subclass has a wrapper of its own.
+        if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
+            return connect(connection, conn_params)
+        waits = is_own(connection) or connection.alias in waited_for
+        slot_connections.note(connection, conn_params if waits else None)
+        leaked_connections.note(connection)
+        with closing(Opener(connection, partial(connect, connection, conn_params))) as opener:
+            return _open(connection, conn_params, opener) if waits else opener.open(within=None)
+
+    return get_new_connection
+
+
+def _open(connection: Any, params: dict[str, Any], opener: Opener) -> Any:
+    """Return a connection of the driver's. Raises the server's refusal in the end, or Stopped."""
+    alias, comes_first, began = connection.alias, is_own(connection), clock.monotonic()
+    given = connect_timeout.current.get() or Patience(
+        connect_timeout.BRIEF if comes_first else connect_timeout.LONG
+    )
+    if not given.seconds:
+        return _confirmed(opener.open(), alias)
+    waiter = slot_connections.Waiter(alias, params, began - given.head_start)
+    while True:
+        if (raw := slot_connections.take_idle(waiter)) is not None and _works(raw, connection):
+            return raw
+        is_last = _is_over(given, connection, clock.monotonic() - began)
+        may_try = is_last or comes_first or opener.is_held or _may_try(alias)
+        if may_try and (raw := _try(opener, waiter, is_last=is_last, comes_first=comes_first)) is not None:
+            return raw
+        if (raw := slot_connections.wait_for_hand_over(waiter)) is not None and _works(raw, connection):
+            return raw
+        given.stop_if_requested()
+
+
+def _try(opener: Opener, waiter: slot_connections.Waiter, *, is_last: bool, comes_first: bool) -> Any:
+    """Return a new connection, or None if the server is full and the wait goes on."""
+    try:
+        return _confirmed(opener.open(), waiter.alias)
+    except Exception as error:
+        if not (is_full(error) or may_be_full(error)):
+            raise
+        if is_last:
+            raise NoRoom(*error.args) from error
+        _note_refusal(waiter, one_line(error), comes_first=comes_first)
+    return None
+
+
+def _is_over(given: Patience, connection: Any, waited: float) -> bool:
+    """Whether a wait must end. A slot that holds a connection may be waiting for itself."""
+    return waited >= given.seconds or (
+        waited >= connect_timeout.LONG and slot_connections.slot_holds_another(connection)
+    )
+
+
+def _may_try(alias: str) -> bool:
+    return not reserved.current.are_missing() and shortage.takes_turn_to_try(alias)
+
+
+def _confirmed(raw: Any, alias: str) -> Any:
+    """Return a new connection, unless the poller or the heartbeat may need it. Then close it, and raise."""
+    if shortage.is_acute() and not reserved.current.is_answered_here() and not reserved.current.confirm():
+        raw.close()
+        raise NoRoom("too many connections: the worker keeps the last ones for its own threads")
+    shortage.granted(alias)
+    return raw
+
+
+def _note_refusal(waiter: slot_connections.Waiter, error: str, *, comes_first: bool) -> None:
+    """The worker's own threads come first: without them, leases lapse and no slot gets a job."""
+    shortage.refused(waiter.alias, comes_first=comes_first)
+    since = -math.inf if comes_first else slot_connections.oldest_wait(waiter)
+    refusal = Refusal(waiter.alias, error, since if clock.monotonic() - since >= ROOM_AFTER else None)
+    if _report is None:
+        refused(refusal, waiter)
+    else:
+        _report(refusal)
+
+
+def _works(raw: Any, connection: Any) -> bool:
+    """Ask a connection that was handed over, because it may have died while its slot was idle."""
+    connection.connection = raw
+    try:
+        with suppress(Exception):
+            if answers(connection):
+                return True
+    finally:
+        connection.connection = None
+    with suppress(Exception):
+        raw.close()
+    return False
+
+
+def _forget_parent() -> None:
+    report_to(None)
+    reserved.current = reserved.Confirmations()
+    for module in (slot_connections, leaked_connections, shortage):
+        module.forget()

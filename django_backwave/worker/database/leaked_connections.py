@@ -1,0 +1,78 @@
+"""Closes the connections that handlers have left in other threads, when the worker is idle or short of them.
+
+No slot cleans up there. Under ``asyncio.run()`` all sync handlers query in one thread of asgiref's, which
+lives on. A thread that has ended leaves its connection to the garbage collector.
+"""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from asgiref.sync import SyncToAsync
+from django.db import connections
+
+from django_backwave.store.database.unresponsive import shut
+from django_backwave.worker.database import connect_timeout
+from django_backwave.worker.database.connections import of_all_threads
+
+#: The thread that has opened each connection.
+_threads: WeakKeyDictionary[Any, threading.Thread] = WeakKeyDictionary()
+
+#: The slots that have queried on a connection in another thread, each with its ``ended`` at that time.
+_users: WeakKeyDictionary[Any, dict[connect_timeout.Slot, int]] = WeakKeyDictionary()
+
+_closing: Future[None] | None = None
+
+
+def note(connection: Any) -> None:
+    """Call this in the thread that opens a connection."""
+    thread = _threads[connection] = threading.current_thread()
+    slot = connect_timeout.slot.get()
+    if slot is not None and slot.thread not in (None, thread) and connection not in _users:
+        _users[connection] = {slot: slot.ended}
+        connection.execute_wrappers.insert(0, _note_user)  # whoever has added one takes the last away
+
+
+def close_unused() -> None:
+    """Close those whose threads or handlers have ended. A handler that still runs keeps its session."""
+    global _closing
+    for connection in of_all_threads():
+        if connection.connection is None or connection not in _threads or connection.allow_thread_sharing:
+            continue
+        if not _threads[connection].is_alive():
+            raw, connection.connection = connection.connection, None
+            with suppress(Exception):
+                raw.close()
+        elif _is_unused(connection) and (_closing is None or _closing.done()):
+            _closing = SyncToAsync.single_thread_executor.submit(_close_here)
+
+
+def cut_those_of(thread: threading.Thread) -> None:
+    """Break the connections of a thread that hangs, and that nobody waits for any more."""
+    for connection in of_all_threads():
+        if _threads.get(connection) is thread:
+            shut(connection.connection)
+
+
+def forget() -> None:
+    """Call this in a fork. The parent's threads seem to have ended there, but still use their connections."""
+    _threads.clear()
+
+
+def _note_user(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    if (slot := connect_timeout.slot.get()) is not None:
+        _users[context["connection"]][slot] = slot.ended
+    return run(sql, params, many, context)
+
+
+def _is_unused(connection: Any) -> bool:
+    users = _users.get(connection)
+    return users is not None and all(slot.ended > ended for slot, ended in list(users.items()))
+
+
+def _close_here() -> None:
+    for connection in filter(_is_unused, connections.all(initialized_only=True)):
+        connection.close()

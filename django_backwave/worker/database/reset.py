@@ -1,0 +1,160 @@
+"""Keeps a slot's connections fit from one job to the next, as Django does between requests.
+
+Unlike there, a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per job: it
+is closed when it has not been used for a few seconds. Behind a pooler, whose other clients may be waiting
+for it, it follows CONN_MAX_AGE.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.work import Claimed
+from django_backwave.logs import get_logger
+from django_backwave.store.database.open_transactions import has_raw_transaction, is_lost
+from django_backwave.worker import clock
+from django_backwave.worker.database import (
+    connect_timeout,
+    external_pooler,
+    session_changes,
+    slot_connections,
+)
+from django_backwave.worker.database import connections as known
+from django_backwave.worker.database.reconnect import replace
+
+logger = get_logger("worker")
+
+#: Seconds for which a slot waits that gets no connection, before it hands its job back.
+PAUSE = 1.0
+
+
+class Hygiene:
+    """Belongs to one thread, which uses its connections only between ``before`` and ``after``."""
+
+    def __init__(self) -> None:
+        self._used_at = self._queried_at = clock.monotonic()
+        self._doubted_at = known.doubted_at()
+        self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
+
+    def before(self, needed: str | None = None, job: Claimed | None = None) -> bool:
+        """Replace connections that are dead or in doubt, and return whether a job may begin.
+
+        ``needed``: an alias without which the job must not begin. A slot that a database has refused needs
+        that one for any job: otherwise it would fail job after job, faster than other slots can do them.
+        ``job``: the one that is to begin.
+        """
+        slot_connections.take_back()
+        if clock.monotonic() - self._used_at >= known.ASK_AFTER:
+            _drop_all_but(known.answers)
+        if self._doubted_at != (doubted_at := known.doubted_at()):
+            self._doubted_at = doubted_at
+            for connection in known.in_use():
+                # A pool, as a consumer may have, does not say how old the connection is that it gave.
+                if known.is_old(connection) or connection.settings_dict["OPTIONS"].get("pool"):
+                    replace(connection.alias)
+        if (needed := self._refused or needed) is not None and not _opens(needed, job):
+            time.sleep(PAUSE)
+            return False
+        self._refused = None
+        session_changes.begin()
+        return True
+
+    def after(self, *, failed_on: str | None = None, lend: bool = True) -> None:
+        """Roll back what the handler left open, and replace connections that are old or have had errors.
+
+        ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
+        ``lend``: whether to end with ``lend``.
+        """
+        self._used_at = clock.monotonic()
+        (used, spent), open_ones = session_changes.end(), known.in_use()
+        if used:
+            self._queried_at = self._used_at
+        stay = [each for each in open_ones if self._stays(each, each in spent, failed=failed_on is not None)]
+        if failed_on is not None:
+            connection = connections[failed_on]
+            if connection.connection is None and connection.errors_occurred:
+                self._refused = failed_on
+        if lend and open_ones:
+            slot_connections.lend(stay if stay == open_ones else known.in_use())
+
+    def _stays(self, connection: Any, is_spent: bool, *, failed: bool) -> bool:
+        """Close or replace a connection that the next job should not get. Return whether it is left alone."""
+        # A server that a switch-over has made read-only still answers, and would fail job after job.
+        is_suspect = failed and connection.errors_occurred
+        if not _passes(_is_clean, connection) or is_spent:
+            known.drop_connection(connection.alias)
+        elif not is_suspect and self._is_unwanted(connection):
+            connection.close()
+        elif is_suspect or known.is_old(connection) or _has_reached_max_age(connection):
+            replace(connection.alias)
+        else:
+            return True
+        return False
+
+    def _is_unwanted(self, connection: Any) -> bool:
+        if connection.settings_dict["CONN_MAX_AGE"] == 0 and connection.alias in external_pooler.pooled:
+            return True
+        # The slot may be busy, but with jobs that don't query.
+        long_ago = self._used_at - known.IDLE_FOR
+        is_unused = self._queried_at <= long_ago and known.opened_at(connection) <= long_ago
+        return is_unused and connection.vendor != "sqlite"
+
+    def lend(self) -> None:
+        """Offer this thread's connections to other threads. It must not query until the next ``before``."""
+        slot_connections.lend(known.in_use())
+
+
+def close_all() -> None:
+    """Close the connections of a slot's thread."""
+    slot_connections.take_back()
+    slot_connections.close_idle(spares=True)
+    connections.close_all()
+
+
+def _drop_all_but(is_fit: Callable[[Any], bool]) -> None:
+    for connection in known.in_use():
+        if not _passes(is_fit, connection):
+            known.drop_connection(connection.alias)
+
+
+def _passes(is_fit: Callable[[Any], bool], connection: Any) -> bool:
+    try:
+        return is_fit(connection)
+    except Exception:  # any call on a dead connection may raise
+        return False
+
+
+def _opens(alias: str, job: Claimed | None) -> bool:
+    try:
+        with connect_timeout.of(
+            connect_timeout.before_start(job) if job else connect_timeout.Patience(connect_timeout.BRIEF)
+        ):
+            connections[alias].ensure_connection()
+    except Exception:  # a receiver of ``connection_created`` may raise anything
+        return False
+    return True
+
+
+def _is_clean(connection: Any) -> bool:
+    """Return whether the next job could use a connection as it is."""
+    if is_lost(connection):
+        return False
+    if connection.in_atomic_block or not connection.autocommit or has_raw_transaction(connection):
+        logger.warning(
+            "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
+            "transaction",
+            connection.alias,
+        )
+        return False
+    connection.queries_log.clear()
+    if connection.errors_occurred:
+        connection.errors_occurred = False
+        return bool(connection.is_usable())
+    return True
+
+
+def _has_reached_max_age(connection: Any) -> bool:
+    close_at = connection.close_at if connection.settings_dict["CONN_MAX_AGE"] else None
+    return close_at is not None and clock.monotonic() >= close_at

@@ -1,0 +1,228 @@
+"""Signals about attempts, sent by the reporter's thread after the write; a broken receiver harms nothing."""
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from django.core.cache import caches
+from django.db import DatabaseError
+from django.dispatch import Signal
+
+from django_backwave.base.internal_signals import cut_short
+from django_backwave.base.task_receivers import end_is_heard, enqueues_are_heard, has_listeners, is_signalled
+from django_backwave.client import registry, results
+from django_backwave.client.backend import BackWaveBackend
+from django_backwave.client.backend_lookup import backend_for, first_of_ours
+from django_backwave.client.discovery import task_of
+from django_backwave.client.results import JobResult
+from django_backwave.compat import TaskResultDoesNotExist, task_enqueued, task_finished, task_started
+from django_backwave.conf import jobs_database
+from django_backwave.core.outcome import DISCARD_CAUSE, Cancelled, Decision, Succeeded
+from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.states import REQUEUEABLE, JobState
+from django_backwave.core.work import NewJob
+from django_backwave.logs import get_logger
+from django_backwave.models import Attempt
+from django_backwave.signals import job_abandoned, job_retrying, job_stale
+from django_backwave.store.database import clock as database_clock
+from django_backwave.store.database.errors import is_outage
+from django_backwave.store.maintenance.expire import ExpiredLease
+from django_backwave.worker import clock
+from django_backwave.worker.database import connect_timeout, safeguards
+from django_backwave.worker.running.cleanup import CleanUp
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.threads import usable
+
+logger = get_logger("worker")
+
+#: One thread sends the signals of all slots, so it would fall behind if it waited in line with them.
+_AHEAD_OF_HANDLERS = connect_timeout.Patience(connect_timeout.LONGEST, head_start=connect_timeout.LONGEST)
+
+
+class Signaller:
+    """Sends signals in the thread that made it.
+
+    Receivers run in a copy of the handler's context. The handler's thread uses what lies there for the next
+    job already, so receivers get cache clients of their own.
+    """
+
+    def __init__(self) -> None:
+        self._caches = usable(caches)
+        self._clean_up = CleanUp(lend=False)
+        self._slot = connect_timeout.Slot()
+
+    def enqueued(self, job: NewJob, at: datetime) -> None:
+        """Report a job that the worker itself has enqueued."""
+        if enqueues_are_heard():
+            backend = _backend_of(job.name, job.queue)
+            result = results.of_own(job, at, backend=backend.alias)
+            self._send(task_enqueued, backend, task_result=result)
+
+    def started(self, execution: Execution) -> None:
+        """Report a handler's start."""
+        job = execution.job
+        task = task_of(job.name)
+        earlier = self._earlier(task_started, execution)
+        result = results.of_claim(job, task, execution.host.worker, earlier=earlier)
+        self._send(task_started, backend_for(task, job.queue), task_result=result)
+
+    def ended(self, execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:
+        """Report an attempt's end, by what the store made of it."""
+        job, state = execution.job, decision.state
+        if _was_cut_short(report, verdict, decision):
+            killed = execution.started_at is not None and report.outcome == Cancelled()
+            self._cut_short(job.job_id, execution.using, killed=killed)
+        if verdict is Verdict.STALE:
+            self._send_ours(job_stale, execution, outcome=decision.outcome.value)
+        elif verdict is Verdict.CANCELLED:
+            self._finished(execution, report, JobState.CANCELLED, decision)
+        elif verdict is Verdict.LANDED:
+            self._finished(execution, report, JobState.SUCCEEDED, decision)
+        elif state.is_terminal:
+            self._finished(execution, report, state, decision)
+        elif decision.failures > job.failures:
+            self._send_ours(
+                job_retrying,
+                execution,
+                error=execution.error,
+                failures=decision.failures,
+                max_attempts=job.max_attempts,
+                due_in=decision.due_in,
+            )
+
+    def abandoned(self, lease: ExpiredLease) -> None:
+        """Report a lease that has run out, and the job's end if that was its last attempt."""
+        backend = _backend_of(lease.name, lease.queue)
+        if lease.state.is_terminal:
+            self._cut_short(lease.key.job_id, jobs_database(), killed=False)
+        if has_listeners(job_abandoned):
+            self._send(
+                job_abandoned,
+                backend,
+                job_id=lease.key.job_id,
+                name=lease.name,
+                queue=lease.queue,
+                attempt=lease.start_number,
+                worker=lease.worker,
+                state=lease.state,
+            )
+        if lease.state.is_terminal and end_is_heard(lease.state):
+            # Another worker ran the job, so its result must be read.
+            result = self._clean(partial(_read, backend, str(lease.key.job_id)))
+            if result is not None and result.is_finished and is_signalled(result.schema):
+                self._send(task_finished, backend, task_result=result)
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Call an add-on's function as a receiver is called, with the same cleanup of connections."""
+        self._clean(function)
+
+    def _cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
+        if cut_short.receivers:
+            self._clean(partial(cut_short.send_robust, None, job_ids=[job_id], using=using, killed=killed))
+
+    def _send_ours(self, signal: Signal, execution: Execution, **more: Any) -> None:
+        if has_listeners(signal):
+            job = execution.job
+            self._send(
+                signal,
+                _backend_of(job.name, job.queue),
+                job_id=job.job_id,
+                name=job.name,
+                queue=job.queue,
+                attempt=job.start_number,
+                worker=execution.host.worker,
+                **more,
+            )
+
+    def _finished(self, execution: Execution, report: Report, state: JobState, decision: Decision) -> None:
+        # Django would log a discarded job as an error, and mail that to ADMINS.
+        is_discarded = state is JobState.CANCELLED and decision.cause.startswith(DISCARD_CAUSE)
+        is_heard = has_listeners(task_finished) if is_discarded else end_is_heard(state)
+        if not (is_heard and execution.is_signalled):
+            return
+        job = execution.job
+        task = task_of(job.name)
+        # For an atomic job, use the report that its own transaction wrote.
+        written = report if execution.recorded is None else execution.recorded
+        failed = state not in (JobState.SUCCEEDED, JobState.CANCELLED)
+        # Now, if it has never begun, or its code runs on after its time-out.
+        ended_at = clock.monotonic() if execution.ended_at is None else execution.ended_at
+        result = results.of_end(
+            job,
+            task,
+            execution.host.worker,
+            state=state,
+            started_at=_after_claim(execution, execution.started_at),
+            finished_at=_after_claim(execution, ended_at),
+            error=decision.error if failed else None,
+            cause="" if state is JobState.SUCCEEDED else decision.cause,
+            output=written.outcome.output if isinstance(written.outcome, Succeeded) else None,
+            earlier=self._earlier(task_finished, execution),
+        )
+        error = execution.error if failed else None
+        self._send(task_finished, backend_for(task, job.queue), within=error, task_result=result)
+
+    def _earlier(self, signal: Signal, execution: Execution) -> list[Attempt]:
+        """Return a job's earlier attempts, if the signal has a receiver."""
+        if execution.job.attempt == 1 or not has_listeners(signal):
+            return []
+        return self._clean(execution.earlier)
+
+    def _send(
+        self, signal: Signal, backend: BackWaveBackend, *, within: BaseException | None = None, **given: Any
+    ) -> None:
+        send = partial(signal.send_robust, type(backend), **given)
+        for _, answer in self._clean(send if within is None else partial(_within, within, send)):
+            if isinstance(answer, DatabaseError) and is_outage(
+                answer
+            ):  # Django's own line often goes nowhere
+                logger.warning("action=notify_failed error=%s: a signal is lost", type(answer).__name__)
+
+    def _clean[Given](self, function: Callable[[], Given]) -> Given:
+        for alias, cache in self._caches.items():
+            caches[alias] = cache  # in this context only
+        connect_timeout.slot.set(self._slot)
+        safeguards.attempt.set(("", None))  # the context is the handler's, but the transactions are not
+        with self._clean_up, connect_timeout.of(_AHEAD_OF_HANDLERS):
+            return function()
+
+    def rest(self) -> None:
+        """Let slots have this thread's connections, because no signal waits."""
+        self._clean_up.hygiene.lend()
+
+
+def _was_cut_short(report: Report, verdict: Verdict, decision: Decision) -> bool:
+    """Whether the job has ended without success, and its handler has not reported that by itself."""
+    ended = verdict in (Verdict.APPLIED, Verdict.REFUSED) and decision.state in REQUEUEABLE
+    return (ended or verdict is Verdict.CANCELLED) and not report.was_logged
+
+
+def _backend_of(name: str, queue: str) -> BackWaveBackend:
+    task = registry.resolve(name)
+    return first_of_ours() if task is None else backend_for(task, queue)
+
+
+def _read(backend: BackWaveBackend, job_id: str) -> JobResult | None:
+    try:
+        return backend.get_result(job_id)
+    except TaskResultDoesNotExist:  # pruned since
+        return None
+
+
+def _after_claim(execution: Execution, instant: float | None) -> Any:
+    if instant is None:
+        return None
+    return database_clock.after(execution.job.claimed_at, instant - execution.claimed_at)
+
+
+def _within(error: BaseException, function: Callable[[], Any]) -> Any:
+    """Call a function in the exception's context: there Django's own log line finds its traceback."""
+    frames = error.__traceback__
+    try:
+        raise error
+    except BaseException:
+        return function()
+    finally:
+        error.__traceback__ = frames

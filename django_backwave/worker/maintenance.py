@@ -1,0 +1,150 @@
+"""The work of each chore. The poller runs it when ``core/driver/maintenance_timer.py`` says that it is due."""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+
+from django.db import DatabaseError
+
+from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
+from django_backwave.core.protocol import Chore, Event, Woken
+from django_backwave.core.work import AttemptKey
+from django_backwave.store import sequences
+from django_backwave.store.database import attempt_sessions
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.latches import stranded
+from django_backwave.store.latches.sweep import Sweeper, Swept, unswept
+from django_backwave.store.maintenance import expire, sweep_precheck
+from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.clock_watch import ClockWatch
+from django_backwave.worker.multi_writer_warning import WritersWatch
+from django_backwave.worker.pruner import Pruner
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
+
+#: Seconds between two slices of a search for stranded children, which is every second sweep, and between two
+#: searches. Such children are rare, so an idle worker should pay little for them.
+NEXT_SLICE, NEXT_WALK = 6.0, 60.0
+
+#: Seconds in which a server usually ends a session. If it takes longer, the next sweep gets the job's row.
+ENDED_WITHIN = 0.1
+
+
+class Chores:
+    """One method for each chore."""
+
+    def __init__(
+        self, runtime: Runtime, add_ons: Sequence[AddOn], *, feed: Callable[[Event], None], poller: Watched
+    ) -> None:
+        """``feed`` gives the driver an event at once."""
+        self._runtime, self._feed, self._poller = runtime, feed, poller
+        self._latches, self._add_ons = Sweeper(), add_ons
+        self._sequences = sequences.Sweeper(thorough=runtime.options.drain)
+        self._walk, self._walk_at = stranded.Search(), -math.inf
+        self._clock_watch = ClockWatch(runtime)
+        self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
+        self._pruner = Pruner(runtime, poller)
+        self._finders: list[sweep_precheck.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
+        self._finders += [sequences.unswept, *(each.sweeps_for for each in add_ons if each.sweeps_for)]
+        self._not_ended: list[AttemptKey] = []  # the attempts of the last refusal to end sessions
+        self._was_cut_short = False  # the last sweep stopped in the middle of a pass
+
+    def do(self, chore: Chore) -> bool:
+        """Do one slice of a chore, and return whether there may be more."""
+        return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
+
+    def sweep_if_draining(self) -> None:
+        """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due."""
+        if self._runtime.options.drain and self._sweep():
+            self._feed(Woken(clock.monotonic(), None))
+
+    def _sweep(self) -> bool:
+        """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
+        runtime = self._runtime
+        due, at = sweep_precheck.with_work(self._finders, using=runtime.using)
+        due = set(self._finders) if self._was_cut_short else due
+        self._clock_watch.saw(at)
+        leases = self._expire() if expire.lapsed in due else []
+        runtime.reporter.leases_expired(leases)
+        runtime.tally_writer.leases_expired(leases)
+        if leases:  # their jobs are due now, and nothing else wakes an idle worker
+            runtime.wake(None)
+        expired = expire.expire_waiting(using=runtime.using) if expire.not_started_in_time in due else []
+        runtime.reporter.jobs_expired(expired)
+        freed = self._free_stranded()  # first, as it may cancel jobs that have children
+        # The answer still holds: a parent that has ended just now was flagged, or had a fresh latch.
+        swept = self._latches.sweep(using=runtime.using) if unswept in due or freed else Swept(False, False)
+        if sequences.unswept in due:
+            advanced = self._sequences.sweep(using=runtime.using)
+            swept = Swept(unblocked=swept.unblocked or advanced.unblocked, more=swept.more or advanced.more)
+        others = [each.sweep() for each in self._add_ons if each.sweeps_for in (None, *due)]
+        self._was_cut_short = swept.more or any(each.more for each in others)
+        rewound = self._clock_watch.rewind()
+        if freed or swept.unblocked or rewound or any(each.woke for each in others):
+            self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
+        self._writers.look_if_due()
+        more = self._was_cut_short or (runtime.options.drain and self._clock_watch.is_under_way)
+        return more or expire.SLICE in (len(leases), len(expired))
+
+    def _expire(self) -> list[expire.ExpiredLease]:
+        """End lapsed attempts. Their transactions go first, because one may hold its job's row."""
+        using = self._runtime.using
+        first = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
+        if self._end_sessions(first):
+            self._runtime.exited.wait(ENDED_WITHIN)
+        leases = expire.expire(jitter=clock.random, using=using)
+        self._end_sessions([lease.key for lease in leases if lease.key not in first])
+        return leases
+
+    def _end_sessions(self, keys: list[AttemptKey]) -> bool:
+        """Return whether any was ended. The sweep must go on if the server refuses."""
+        log = self._runtime.reporter.log
+        try:
+            count = attempt_sessions.end(keys, using=self._runtime.using)
+        except DatabaseError as error:
+            if keys != self._not_ended:
+                log(
+                    logging.WARNING,
+                    "action=sessions_not_ended error=%s: a transaction of an abandoned attempt may keep its "
+                    "locks. Let all workers log in as one user, or let their users end each other's "
+                    "sessions. Behind a proxy for MySQL, give them a direct connection with --database",
+                    one_line(error),
+                )
+            self._not_ended = keys
+            return False
+        if count:
+            log(logging.INFO, "action=sessions_ended count=%s: their attempts' leases had run out", count)
+        return bool(count)
+
+    def _free_stranded(self) -> bool:
+        """Search a slice of the waiting jobs if that is due, and return whether any was stranded.
+
+        A drain searches all, because the next drain would start with the same slice.
+        """
+        runtime, any_freed = self._runtime, False
+        while clock.monotonic() >= self._walk_at:
+            self._walk_at = clock.monotonic() + NEXT_WALK  # also if it fails, so that other sweeps go through
+            freed = self._walk.step(using=runtime.using)
+            self._poller.round_at = clock.monotonic()
+            if self._walk.is_under_way:
+                self._walk_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
+            if freed:
+                any_freed = True
+                runtime.reporter.log(
+                    logging.WARNING,
+                    "action=stranded_freed count=%s job=%s: it still waited, though its parents had ended. "
+                    "Check that only one database node takes writes",
+                    *(len(freed), freed[0]),
+                )
+        return any_freed
+
+    def _prune(self) -> bool:
+        """Delete old rows, those of the add-ons last."""
+        more = [self._pruner.prune(), *(each.prune() for each in self._add_ons)]
+        return any(more)
+
+    def close(self) -> None:
+        """Wait a moment for work that is under way in another thread."""
+        self._pruner.close()

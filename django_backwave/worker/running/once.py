@@ -1,0 +1,139 @@
+"""``context.once(name)``: a durable mark around an effect outside the database."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from types import TracebackType
+from typing import NamedTuple, NoReturn
+
+from asgiref.sync import sync_to_async
+from django.db import DatabaseError, InterfaceError, connections
+
+from django_backwave.client.context import Once, StopSwitch
+from django_backwave.client.payload import check_mark, encode_result
+from django_backwave.core.protocol import StopReason
+from django_backwave.core.work import Claimed
+from django_backwave.exceptions import NotOnce, Stopped
+from django_backwave.store.database.open_transactions import autocommits
+from django_backwave.store.running import marks
+from django_backwave.worker.database import session_changes, slot_connections
+from django_backwave.worker.database.connections import drop_if_dead
+from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
+
+
+class MarkWriter(NamedTuple):
+    """Writes marks over the handler's connection, or else over one of its own. Each write is safe to repeat.
+
+    The handler's connection may have died in a slow effect, have a stricter isolation level, or be reading an
+    old snapshot of SQLite. ``own_using``: the worker's alias for the same database.
+    """
+
+    using: str
+    own_using: str
+    lease: float | None
+
+    @session_changes.ours()
+    def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
+        """Call a function of the store. ``may_connect``: whether to open this thread's connection for it."""
+        connection = connections[self.using]
+        if (may_connect or connection.connection is not None) and autocommits(self.using):
+            try:
+                return write(using=self.using)
+            except (DatabaseError, InterfaceError):
+                drop_if_dead(self.using)
+        with second_connection(self.own_using, lease=self.lease or 2 * LONGEST_STATEMENT) as alias:
+            return write(using=alias)
+
+
+class OnceBlock:
+    """The block around one effect, for ``with`` and for ``async with``."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        job: Claimed,
+        worker: str,
+        writer: MarkWriter,
+        recording: Callable[[], AbstractContextManager[None]],
+        thread: int | None,
+        switch: StopSwitch,
+        refuse: Callable[[], None],
+    ) -> None:
+        """``job`` and ``worker`` are for the fence. ``refuse`` raises NotOnce where a mark cannot be kept.
+
+        ``recording`` surrounds each write. ``thread``: the one that runs the handler.
+        """
+        self._name = check_mark(name)
+        self._job = job
+        self._worker = worker
+        self._writer = writer
+        self._recording = recording
+        self._thread = thread
+        self._switch = switch
+        self._refuse = refuse
+        self._once: Once | None = None
+
+    @session_changes.ours()
+    def __enter__(self) -> Once:
+        """Mark the effect as begun."""
+        _refuse_event_loop(self._name)
+        self._refuse()
+        marked = self._write(partial(marks.begin, self._job.key, self._name, worker=self._worker))
+        if marked is None:
+            self._stop()
+        self._once = Once(first=marked.first, done=marked.done, result=marked.result)
+        return self._once
+
+    @session_changes.ours()
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Mark the effect as done, after a clean end; after an exception it stays begun."""
+        once = self._once
+        if kind is not None or once is None or once.done:
+            return
+        result = encode_result(f"context.once({self._name!r})", once.result)
+        self._refuse()
+        finish = partial(marks.put, self._job.key, self._name, done=True, result=result, worker=self._worker)
+        if not self._write(finish):
+            self._stop()
+
+    async def __aenter__(self) -> Once:
+        """Do what ``with`` does, in the slot's own thread."""
+        self._thread = None
+        return await sync_to_async(self._enter_for_coroutine)()
+
+    def _enter_for_coroutine(self) -> Once:
+        """The block may query in another thread, and must not have to wait for the mark's connection."""
+        connection = connections[self._writer.using]
+        is_only_for_mark = connection.connection is None
+        once = self.__enter__()
+        if is_only_for_mark:
+            slot_connections.lend_meanwhile(connection)
+        return once
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Do what ``with`` does, in the slot's own thread."""
+        await sync_to_async(self.__exit__)(kind, error, trace)
+
+    def _write[T](self, write: Callable[..., T]) -> T:
+        # Nobody would close a connection that is opened in a thread which the handler has started.
+        with self._recording():
+            return self._writer.write(write, may_connect=self._thread in (None, threading.get_ident()))
+
+    def _stop(self) -> NoReturn:
+        self._switch.request_stop(StopReason.LEASE_LOST)
+        raise Stopped(StopReason.LEASE_LOST)
+
+
+def _refuse_event_loop(name: str) -> None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise NotOnce(f"In a coroutine, use `async with context.once({name!r})`: a mark takes a query.")

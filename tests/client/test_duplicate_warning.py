@@ -1,0 +1,268 @@
+"""An enqueue with a key never loses its work in silence: keys of failed jobs, and keys of other rows."""
+
+import json
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import connections, transaction
+
+from django_backwave import GiveUp, PreparedEnqueue, enqueue_many, job, operations, why
+from django_backwave.core.actions import RequeueResult
+from django_backwave.core.outcome import DONE_CAUSE
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import InvalidJob, LikelyMistake
+from django_backwave.models import Job, Key
+from django_backwave.store.database import clock
+from django_backwave.store.maintenance import retention
+from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry, GiftVoucher, Voucher
+
+pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
+
+
+@job(key="sync:{shop_id}")
+def sync(shop_id, fails=False):
+    if fails:
+        raise GiveUp
+
+
+@job(key="bill:{payer}")
+def bill(payer):
+    return str(getattr(payer, "_meta", "pk"))
+
+
+@job(key="{a}:{b}")
+def pair(a, b, note=""): ...
+
+
+@job(key="declined", discard_on=KeyError)
+def declined():
+    raise KeyError
+
+
+@job(key="order", takes_context=True, steps=["charge"])
+def with_steps(context): ...
+
+
+again = sync.using(unique_for="unless_failed")
+
+
+def prune():
+    later = clock.read("default") + timedelta(days=40)
+    retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
+    retention.forget(using="default", now=later)
+    assert not Job.objects.exists()
+
+
+@pytest.fixture
+def payers():
+    return Entry.objects.create(pk=1, key="person"), Account.objects.create(pk=1, cents=0)
+
+
+class TestAFailedJob:
+    def test_is_named_with_the_remedy_also_after_its_prune(self, caplog):
+        dead = sync.enqueue(1, fails=True)
+        run_jobs()
+
+        with pytest.warns(LikelyMistake, match=f"{dead.id}, which is dead-lettered.*requeue.*unless_failed"):
+            assert sync.enqueue(1).id == dead.id
+        prune()
+        with pytest.warns(LikelyMistake, match="new_generation") as caught:
+            sync.prepare(1).enqueue()
+
+        assert caught[0].filename == __file__
+        assert (
+            sum("kind=failed_key name=tests.client.test_duplicate_warning.sync" in m for m in caplog.messages)
+            == 1
+        )
+
+    def test_is_noticed_in_a_batch(self):
+        sync.enqueue(2, fails=True)
+        run_jobs()
+
+        with pytest.warns(LikelyMistake, match="which is dead-lettered"):
+            enqueue_many(sync, [((shop_id,), {}) for shop_id in (1, 2, 3)])
+
+    @pytest.mark.parametrize("pruned", [False, True])
+    def test_is_no_mistake_if_somebody_has_decided_about_its_work(self, pruned):
+        dead, _ = sync.enqueue(1, fails=True), declined.enqueue()
+        sync.enqueue(2).cancel()
+        run_jobs()
+        dead.discard()
+        if pruned:
+            prune()
+
+        assert [each.created for each in (sync.enqueue(1), sync.enqueue(2), declined.enqueue())] == [
+            False
+        ] * 3
+
+    def test_is_no_reason_to_warn_of_a_success(self):
+        first = sync.enqueue(1)
+        run_jobs()
+
+        assert sync.enqueue(1).id == first.id
+
+
+class TestUnlessFailed:
+    @pytest.mark.parametrize("pruned", [False, True])
+    def test_a_failure_frees_the_key_and_a_success_keeps_it(self, pruned):
+        again.enqueue(1, fails=True)
+        assert not again.enqueue(1).created
+        for expected in (True, False):
+            run_jobs()
+            if pruned:
+                prune()
+            found = again.enqueue(1)
+
+            assert (found.created, found.generation) == (expected, 2)
+
+    def test_a_cancel_frees_it(self):
+        again.enqueue(1).cancel()
+
+        assert again.enqueue(1).created
+
+    @pytest.mark.parametrize("pruned", [False, True])
+    def test_work_that_was_done_by_hand_keeps_it(self, pruned):
+        again.enqueue(1).cancel()
+        Job.objects.update(cause=f"{DONE_CAUSE}GiveUp")
+        if pruned:
+            prune()
+
+        assert not again.enqueue(1).created
+
+    def test_a_job_that_was_deleted_by_hand_may_have_succeeded(self):
+        again.enqueue(1)
+        Job.objects.all().delete()
+
+        assert not again.enqueue(1).created
+
+    def test_the_failed_job_is_not_requeued_after_its_successor(self):
+        dead = again.enqueue(1, fails=True)
+        run_jobs()
+        again.enqueue(1)
+        run_jobs()
+
+        assert operations.requeue([dead.id]) == {UUID(dead.id): RequeueResult.SUPERSEDED}
+        operations.requeue_matching(state=JobState.DEAD_LETTERED)
+        assert run_jobs() == []
+
+    def test_children_that_are_left_waiting_are_explained_and_can_go_on(self):
+        dead = again.enqueue(1, fails=True)
+        child = pair.using(after=dead).enqueue("a", "b")
+        run_jobs()
+
+        again.enqueue(1)
+        assert f"discard the job {dead.id} as done" in why(child).reasons[0].remedy
+        run_jobs()
+        assert "discard this one as done" in why(dead).reasons[-1].remedy
+        dead.discard(done=True)
+
+        assert child.id in [run.result.id for run in run_jobs()]
+
+    def test_the_newest_is_requeued(self):
+        again.enqueue(1).cancel()
+        newest = again.enqueue(1)
+        newest.cancel()
+
+        assert newest.requeue() is RequeueResult.REQUEUED
+
+    def test_steps_would_be_repeated(self):
+        with pytest.raises(InvalidJob, match="repeat the finished steps"):
+            with_steps.using(unique_for="unless_failed").enqueue()
+
+
+class TestEqualPrimaryKeys:
+    def test_each_model_gets_one_job_and_the_first_keeps_the_plain_key(self, payers):
+        first, second, *repeats = map(bill.enqueue, payers * 2)
+
+        assert [first.key, second.key] == ["bill:1", "bill:1|app.Account"]
+        assert [each.id for each in repeats] == [first.id, second.id]
+        assert [run.result.output for run in run_jobs()] == ["app.entry", "app.account"]
+        prune()
+        assert [bill.enqueue(each).id for each in payers] == [first.id, second.id]
+
+    def test_in_one_batch(self, payers):
+        found = enqueue_many(bill, [((each,), {}) for each in payers * 2])
+
+        assert [each.created for each in found] == [True, True, False, False]
+        assert Job.objects.count() == 2
+
+    def test_the_short_key_outlives_its_window_while_the_long_one_is_needed(self, payers):
+        one_at_a_time = bill.using(unique_for="unfinished")
+        person, company = map(one_at_a_time.enqueue, payers)
+        person.cancel()
+        later = clock.read("default") + timedelta(days=40)
+        retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
+        retention.forget(using="default", now=later)
+
+        assert one_at_a_time.enqueue(payers[1]).id == company.id
+
+    def test_a_bare_primary_key_a_proxy_and_a_child_are_the_same_work(self, payers):
+        gift = GiftVoucher.objects.create()
+
+        assert bill.enqueue(payers[0]).id == bill.enqueue(1).id
+        assert bill.enqueue(gift).id == bill.enqueue(Voucher.objects.get()).id
+
+    def test_a_renamed_model_keeps_its_keys(self, payers):
+        first = bill.enqueue(payers[0])
+        Key.objects.update(owner="app.Former")
+
+        assert bill.enqueue(payers[0]).id == first.id
+
+    def test_a_key_of_the_release_before_is_not_taken_over(self, payers):
+        first = bill.enqueue(payers[0])
+        Key.objects.update(owner=None)
+
+        bill.enqueue(payers[1])
+        assert bill.enqueue(payers[0]).id == first.id
+
+    def test_a_long_key_stays_within_the_limit(self):
+        person, user = Entry.objects.create(pk=1, key="a"), User.objects.create(pk=1)
+
+        found = [pair.enqueue(each, "x" * 250) for each in (person, user, user)]
+
+        assert [(each.created, len(each.key)) for each in found] == [(True, 252), (True, 255), (False, 255)]
+
+    def test_a_prepared_text_knows_its_row_and_has_the_form_of_the_release_before(self, payers):
+        texts = [bill.prepare(each).dumps() for each in payers]
+
+        assert [PreparedEnqueue.loads(text).enqueue().created for text in texts] == [True, True]
+        assert len(json.loads(texts[0])["job"]["intent"]) == 4
+
+    @pytest.mark.django_db(databases="__all__", transaction=True)
+    def test_through_the_outbox(self, payers, settings):
+        settings.BACKWAVE = {"DATABASE": "other"}
+        with transaction.atomic():
+            for each in payers:
+                bill.using(outbox="default").enqueue(each)
+        run_jobs(database="default")
+
+        assert [run.result.output for run in run_jobs()] == ["app.entry", "app.account"]
+
+
+def test_a_child_that_was_cancelled_with_its_parent_can_be_kept_from_coming_back():
+    dead = sync.enqueue(1, fails=True)
+    child = pair.using(after=dead, if_failed="cancel").enqueue("a", "b")
+    run_jobs()
+
+    child.cancel()
+    dead.requeue()
+
+    assert Job.objects.get(pk=child.id).job_state is JobState.CANCELLED
+
+
+def schema_header(task):
+    return {"schema": connections["default"].schema_name}
+
+
+def test_a_key_that_two_tenants_share_is_warned_of(settings, monkeypatch):
+    """django-tenants keeps the schema on the connection."""
+    settings.BACKWAVE = {"ON_ENQUEUE": [f"{__name__}.schema_header"]}
+    monkeypatch.setattr(connections["default"], "schema_name", "acme", raising=False)
+    assert sync.enqueue(1).id == sync.enqueue(1).id
+
+    connections["default"].schema_name = "globex"
+    with pytest.warns(LikelyMistake, match="another tenant than 'globex'"):
+        sync.enqueue(1)

@@ -1,0 +1,1 @@
+"""Claims, and the release of unknown claims."""

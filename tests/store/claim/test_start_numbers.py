@@ -1,0 +1,114 @@
+"""The attempt's number for handlers and people counts starts, while the fence's counts claims."""
+
+import re
+
+import pytest
+from django.db import transaction
+from django.db.models import F
+from django.urls import reverse
+
+from django_backwave.client.backend_lookup import first_of_ours
+from django_backwave.core.outcome import Cancelled, Released, Unroutable
+from django_backwave.core.steps import StepRecord
+from django_backwave.features.steps.store import marks
+from django_backwave.models import Job
+from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.limits.lanes import move_to_lanes
+from django_backwave.store.maintenance.expire import expire, expire_dead
+from django_backwave.store.settle.settle import complete
+from tests.factories import FAILED, NOW, WORKER, after, attempts, claimed, reclaimed, report, row, send
+from tests.store.limits import handlers as limited
+from tests.store.limits import support as lanes
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+HERE = {"using": "default", "now": NOW}
+
+
+def hand_back(job, outcome=None):
+    send(report(job, outcome or Released(), started_after=None))
+
+
+def again(job):
+    Job.objects.update(state=1, due_at=NOW, lane=None, finished_at=None)
+    return reclaimed(job)
+
+
+def claimed_twice():
+    hand_back(job := claimed(max_attempts=9))
+    return again(job)
+
+
+UNSTARTED = {
+    "released": hand_back,
+    "unroutable": lambda job: hand_back(job, Unroutable("unknown")),
+    "cancelled": lambda job: hand_back(job, Cancelled()),
+    "unknown claim": lambda job: release_unknown([], worker=WORKER, **HERE),
+    "moved to a lane": lambda job: move_to_lanes([(job, "crm")], worker=WORKER, **HERE),
+}
+PERHAPS_STARTED = {
+    "stopped": lambda job: send(report(job, Released())),
+    "failed before its start": lambda job: hand_back(job, FAILED),
+    "lapsed": lambda job: expire(jitter=float, using="default", now=after(3600)),
+    "left by a process": lambda job: expire_dead(WORKER, ordered=True, jitter=float, **HERE),
+    "outcome lost": lambda job: (Job.objects.update(started_at=NOW), UNSTARTED["unknown claim"](job)),
+}
+
+
+@pytest.mark.parametrize("way", UNSTARTED | PERHAPS_STARTED)
+def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
+    job = claimed_twice()
+    (UNSTARTED | PERHAPS_STARTED)[way](job)
+    starts = int(way in PERHAPS_STARTED)
+
+    assert row(job).start_number == starts
+    assert {each.start_number for each in attempts(job)} <= {starts}
+    job = again(job)
+    assert (job.attempt, job.start_number) == (3, starts + 1)
+
+
+def test_one_batch_counts_each_job_for_itself():
+    started, waiting = claimed(), claimed()
+    send(report(started, Released()), report(waiting, Released(), started_after=None))
+
+    assert (row(started).start_number, row(waiting).start_number) == (1, 0)
+
+
+def test_an_atomic_success_records_its_number():
+    job = claimed_twice()
+    with transaction.atomic():
+        assert complete(report(job), worker=WORKER, **HERE)
+
+    assert [(each.number, each.start_number) for each in attempts(job)] == [(2, 1)]
+
+
+def test_no_number_comes_again_that_an_older_worker_has_shown_its_handler():
+    hand_back(job := claimed())
+    Job.objects.update(attempt=F("attempt") + 1)  # its handler has seen 2
+
+    assert again(job).start_number == 3
+
+
+@pytest.mark.parametrize(("older_claims", "number"), [(0, 1), (1, 3)])
+def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
+    lanes.many(limited.single, "a")
+    Job.objects.update(attempt=1 + older_claims, unstarted=1, counted_attempt=1)
+
+    [job] = lanes.Hand().start()
+
+    assert (job.start_number, row(job).counted_attempt) == (number, job.attempt)
+
+
+def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
+    hand_back(job := claimed_twice(), Unroutable("unknown"))
+    job = again(job)
+    marks.put(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
+    send(report(job, FAILED))
+    send(report(again(job)))
+
+    page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
+
+    assert first_of_ours().get_result(str(job.job_id)).attempts == 2
+    assert re.findall('"bw-attempt" aria-label="(.*?)"', page) == ["Attempt 2", "Attempt 1", "Not started"]
+    assert re.search(r"Attempt</dt>\s*<dd[^>]*>2<", page)
+    assert re.findall(r">(\d+)</td>", page.partition('id="bw-steps"')[2].partition("</table>")[0]) == ["1"]

@@ -1,0 +1,1 @@
+"""Locks, notifications, cursors and compiled statements."""

@@ -1,0 +1,159 @@
+"""The doctor and workers notice several writers. The answers of a cluster are made up here."""
+
+import logging
+from unittest.mock import Mock
+
+import pytest
+from django.db import OperationalError, connection
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave.models import Job
+from django_backwave.monitoring.doctor_checks import Limits, Severity
+from django_backwave.monitoring.doctor_checks import cluster_writers as doctor
+from django_backwave.monitoring.doctor_checks.run_checks import Group, answers
+from django_backwave.store.database import cluster
+from django_backwave.store.enqueue.unique import generations
+from django_backwave.worker import clock
+from django_backwave.worker.maintenance import SWEEP
+from tests.api.handlers import send_receipt
+from tests.worker import support
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+GROUP = {"group_replication_group_name": "a", "group_replication_single_primary_mode": "OFF"}
+
+
+class Node(dict):
+    """A server's variables and counters. ``meanwhile`` is what happens while the doctor waits."""
+
+    meanwhile = dict
+
+    def show(self, _what, names, _using):
+        if "error" in self:
+            raise self["error"]
+        return {name: str(self[name]) for name in names if name in self}
+
+    def galera(self):
+        self.update(wsrep_on="ON", wsrep_gcomm_uuid="n1", wsrep_cluster_conf_id=3, threads_running=1)
+        self.update(uptime=50, uptime_since_flush_status=50, wsrep_replicated=100, wsrep_last_committed=500)
+
+
+@pytest.fixture
+def node(monkeypatch):
+    node = Node()
+    monkeypatch.setattr(cluster, "connections", {"default": Mock(vendor="mysql")})
+    monkeypatch.setattr(cluster, "_show", node.show)
+    monkeypatch.setattr(doctor, "time", Mock(sleep=lambda _: node.meanwhile()))
+    return node
+
+
+def severity():
+    [result] = answers(
+        Group(("writers",), lambda: doctor.check_writers(using="default")), Limits(), "default"
+    )
+    return result.severity
+
+
+def test_a_single_server_is_asked_once_at_most():
+    with CaptureQueriesContext(connection) as sent:
+        assert list(doctor.check_writers(using="default")) == []
+
+    assert len(sent) == (connection.vendor == "mysql")
+
+
+@pytest.mark.only_on("mysql")
+def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_was(monkeypatch):
+    def rows_written_by_a_duplicate():
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW SESSION STATUS LIKE 'Handler_update'")
+            before = int(cursor.fetchone()[1])
+            assert not send_receipt.using(key="7").enqueue(7).created
+            cursor.execute("SHOW SESSION STATUS LIKE 'Handler_update'")
+            return int(cursor.fetchone()[1]) - before
+
+    send_receipt.using(key="7").enqueue(7)
+    row = Job.objects.values().get()
+    assert not cluster.compares_writes("default")
+    alone = rows_written_by_a_duplicate()
+    monkeypatch.setattr(generations, "compares_writes", lambda _: True)
+
+    assert rows_written_by_a_duplicate() == alone + 2
+    assert Job.objects.values().get() == row
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        (GROUP, Severity.ERROR),
+        (GROUP | {"group_replication_single_primary_mode": "ON"}, Severity.OK),
+        (GROUP | {"group_replication_group_name": ""}, Severity.OK),
+        ({"wsrep_on": "OFF"}, Severity.OK),
+        ({"wsrep_on": "ON"}, Severity.NOTE),
+        ({"error": OperationalError(1142, "denied")}, Severity.UNAVAILABLE),
+    ],
+)
+def test_the_doctor_reads_the_variables(node, variables, expected):
+    node.update(variables)
+
+    assert severity() is expected
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ({}, {"wsrep_last_committed": 510}, Severity.WARNING),
+        ({}, {"wsrep_last_committed": 910, "wsrep_replicated": 500}, Severity.WARNING),
+        ({}, {"wsrep_last_committed": 900, "wsrep_replicated": 500}, Severity.NOTE),
+        ({"threads_running": 11}, {"wsrep_last_committed": 510, "threads_running": 1}, Severity.NOTE),
+        ({}, {"wsrep_last_committed": 510, "wsrep_cluster_conf_id": 4}, Severity.NOTE),
+        ({}, {"wsrep_replicated": 0, "wsrep_gcomm_uuid": "n2"}, Severity.NOTE),
+        ({}, {"wsrep_replicated": 0, "uptime_since_flush_status": 0}, Severity.NOTE),
+    ],
+    ids=["others", "both", "own", "own under way", "a node joins", "failover", "flush"],
+)
+def test_on_galera_only_the_commits_of_other_nodes_count(node, before, after, expected):
+    node.galera()
+    node.update(before)
+    node.meanwhile = lambda: node.update(after)
+
+    assert severity() is expected
+
+
+@pytest.fixture
+def sweep_at(monkeypatch):
+    """Return a function that lets one worker sweep at an instant, and returns the levels of its lines."""
+    worker = support.chores()
+    log = worker._runtime.reporter.log
+
+    def sweep_at(seconds):
+        monkeypatch.setattr(clock, "monotonic", lambda: seconds)
+        log.reset_mock()
+        worker.do(SWEEP)
+        lines = [(level, line % tuple(values)) for (level, line, *values), _ in log.call_args_list]
+        return [level for level, line in lines if line.startswith("action=several_writers ")]
+
+    return sweep_at
+
+
+def test_a_worker_logs_a_multi_primary_group_at_its_start_and_every_few_minutes(node, sweep_at):
+    node.update(GROUP)
+
+    assert [sweep_at(each) for each in (0, 4, 176, 180)] == [[logging.ERROR], [], [], [logging.ERROR]]
+
+
+def test_a_worker_on_galera_compares_with_its_last_look(node, sweep_at):
+    node.galera()
+    assert sweep_at(0) == []
+    node["wsrep_last_committed"] += 10
+    assert [sweep_at(4), sweep_at(184)] == [[logging.WARNING], []]
+    node["wsrep_last_committed"] += 10
+    assert [sweep_at(188), sweep_at(364)] == [[], [logging.WARNING]]
+
+
+def test_a_refusal_does_not_fail_the_sweep_but_a_lost_connection_does(node, sweep_at):
+    node["error"] = OperationalError(1142, "denied")
+    assert sweep_at(0) == []
+
+    node["error"] = OperationalError(2013, "lost")
+    with pytest.raises(OperationalError):
+        sweep_at(180)

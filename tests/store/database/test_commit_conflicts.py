@@ -1,0 +1,83 @@
+"""A COMMIT that a cluster refuses for another node's write is a lost deadlock, and nobody's failure."""
+
+from unittest import mock
+
+import pytest
+from django.db import OperationalError, connection
+
+from django_backwave.core.states import RUNNING
+from django_backwave.models import Pause
+from django_backwave.store.database.errors import in_doubt, lost_deadlock
+from django_backwave.store.operate.pause import pause
+from django_backwave.store.settle import atomic
+from tests.factories import NOW, WORKER, claimed, report, row
+from tests.features.schedules.support import HOUR, SECOND, keeper, look, made, ticking
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(
+    params=[
+        (1213, "Deadlock found when trying to get lock; try restarting transaction"),
+        (1180, "Got error 149 - 'Lock deadlock; Retry transaction' during COMMIT"),
+        (3101, "Plugin instructed the server to rollback the current transaction."),
+    ],
+    ids=lambda each: str(each[0]),
+)
+def conflict(request):
+    return OperationalError(*request.param)
+
+
+def refusing_one_commit(error):
+    errors, commit = [error], connection._commit
+
+    def refuse():
+        if errors:
+            raise errors.pop()
+        commit()
+
+    return mock.patch.object(connection, "_commit", refuse)
+
+
+def test_it_is_known_not_to_be_applied(conflict):
+    assert (lost_deadlock(conflict), in_doubt(conflict)) == (True, False)
+
+
+def test_another_error_during_commit_is_no_deadlock():
+    assert not lost_deadlock(OperationalError(1180, "Got error 28 - 'No space left on device' during COMMIT"))
+
+
+def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
+    ticking("@hourly")
+    worker = keeper()
+    clock.advance(HOUR)
+
+    with refusing_one_commit(conflict):
+        assert not worker.look().failures
+    assert made() == []
+
+    clock.advance(5 * SECOND)
+    look(worker)
+    assert made() == ["01 13:00"]
+
+
+def test_an_atomic_job_is_put_off(conflict):
+    job, completion = claimed(), atomic.CompletionState()
+
+    with (
+        refusing_one_commit(conflict),
+        pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
+        atomic.completing(
+            completion, job, worker=WORKER, report=lambda: report(job), using="default", now=NOW
+        ),
+    ):
+        pass
+
+    assert (completion.written, row(job).state) == (False, RUNNING)
+
+
+def test_a_pause_is_tried_again(conflict):
+    with refusing_one_commit(conflict):
+        pause(Pause.Kind.QUEUE, "mail", using="default")
+
+    assert Pause.objects.count() == 1

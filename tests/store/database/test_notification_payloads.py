@@ -1,0 +1,90 @@
+"""What a worker learns from notifications: the queue, the lane, and whether others may be left out."""
+
+import json
+
+import pytest
+from django.db import connection, transaction
+from hypothesis import given
+from hypothesis import strategies as st
+
+from django_backwave.core.states import WAITING
+from django_backwave.store.database import notify
+from django_backwave.store.database.notify import ANYWHERE, BURST, CHANNEL, News, Subscription, Throttle
+from django_backwave.store.enqueue.enqueue import insert_many, insert_one
+from tests.factories import new_job, second_connection
+from tests.processes import wait_until
+
+pytestmark = pytest.mark.rest
+
+names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))
+
+
+@given(st.builds(News, names, names, st.booleans()))
+def test_any_news_is_read_as_it_was_sent(news):
+    assert News.read(news.payloads()[1]) == news
+
+
+@pytest.mark.parametrize(
+    "payload",
+    ["", "mail", "[" * 7000, '["a",1,true]', '["a","\\u0000",true]', '["\\ud800","",true]'],
+    ids=len,
+)
+def test_nonsense_makes_a_worker_look_everywhere(payload):
+    assert News.read(payload) == News(ANYWHERE, "", True)
+
+
+def test_a_later_release_may_say_more():
+    assert News.read(json.dumps(["mail", "", False, {"new": 1}])) == News("mail", "", False)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.django_db(transaction=True)
+class TestHeard:
+    @pytest.fixture
+    def heard(self, monkeypatch):
+        """Return a function that gives all news so far, in one read as a busy worker would get it."""
+        monkeypatch.setattr(notify, "_throttle", Throttle(lambda: 0.0))
+        with second_connection() as alias:
+            subscription, received = Subscription(alias), set()
+            receive = subscription._received
+
+            def read():
+                send_bare("end")
+                wait_until(lambda: received.update(receive()) or any(each[2] == "end" for each in received))
+                subscription._received = lambda: received
+                return [each for each in subscription.news() if each.queue != "end"]
+
+            yield read
+
+    @pytest.mark.parametrize("queue", ["mail", "😀" * 100, '["a", "b", false]'], ids=["plain", "wide", "odd"])
+    def test_one_job_is_one_piece_of_news(self, heard, queue):
+        insert_one(new_job(queue=queue, lane="smtp/" + "😀" * 100, state=WAITING), using="default")
+
+        assert heard() == [News(queue, "smtp/" + "😀" * 100, False)]
+
+    @pytest.mark.parametrize(("jobs", "marks"), [(BURST // 2, [False]), (BURST, [False, True])])
+    def test_it_warns_before_any_is_left_out(self, heard, jobs, marks):
+        with transaction.atomic():
+            for _ in range(jobs):
+                insert_one(new_job(queue="mail"), using="default")
+
+        assert [each.more for each in heard()] == marks
+
+    def test_a_batch_names_no_lanes_and_so_warns(self, heard):
+        with transaction.atomic():
+            insert_one(new_job(queue="mail"), using="default")
+            insert_many([new_job(queue="mail"), new_job(queue="mail")], using="default")
+
+        assert heard() == [News("mail", "", False), News("mail", "", True)]
+
+    def test_a_client_of_an_earlier_release_is_heard_beside_a_new_one(self, heard):
+        with second_connection("third") as third:
+            insert_one(new_job(queue="mail"), using=third)
+        send_bare("mail")
+
+        assert heard() == [News("mail", "", False), News("mail", "", True)]
+
+
+def send_bare(queue):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_notify(%s, %s)", [CHANNEL, queue])

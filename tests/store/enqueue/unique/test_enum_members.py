@@ -1,0 +1,194 @@
+"""A `(str, Enum)` member and its text are one key, also beside the rows that 0.2 keeps under another id."""
+
+from hashlib import blake2b
+from uuid import UUID
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import JobState, operations
+from django_backwave.core.keys import Admission
+from django_backwave.models import Job, Key
+from django_backwave.store.maintenance import retention
+from django_backwave.store.operate.actions import cancel
+from django_backwave.store.operate.run_again import run_again
+from tests.client.keyed import Size, keyless
+from tests.factories import NOW, after, second_connection
+from tests.store.generations import enqueue, keyed, land
+from tests.store.races import behind, needs_row_locks
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+NEW, RETURN = Admission.NEW, Admission.RETURN
+TEXT, MEMBER = {"queue": "large", "key": "large"}, {"queue": Size.LARGE, "key": Size.LARGE}
+ID = Key.id_of("large", "large")
+FORMER_ID = UUID(bytes=blake2b(b"Size.LARGE\0Size.LARGE", digest_size=16).digest(), version=5)
+
+
+def land_as_before(**options):
+    """Begin a generation as 0.2 does with the member: it reads and writes only the row with the former id."""
+    others = list(Key.objects.filter(pk=ID))
+    Key.objects.filter(pk=ID).delete()
+    Key.objects.filter(pk=FORMER_ID).update(id=ID)
+    landed = land(**TEXT, **options)
+    Key.objects.filter(pk=ID).update(id=FORMER_ID)
+    Key.objects.bulk_create(others)
+    return landed
+
+
+def ended(landed):
+    cancel([landed.job_id], using="default", now=NOW)
+    return landed
+
+
+def prune(now):
+    retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now)
+    retention.forget(using="default", now=now)
+
+
+def large(order_id):
+    return Size.LARGE
+
+
+@pytest.mark.parametrize(
+    "member", [{"queue_name": Size.LARGE}, {"key": Size.LARGE}, {"key": large}], ids=["queue", "key", "made"]
+)
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_member_and_its_text_make_one_job(member, order):
+    by_text = keyless.using(queue_name="large", key="large")
+
+    first, second = (task.enqueue(7) for task in [by_text, by_text.using(**member)][::order])
+
+    assert (second.id, second.created) == (first.id, False)
+
+
+def test_after_run_again_the_member_leads_to_the_new_job():
+    task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
+    first = task.enqueue(7)
+    first.cancel()
+
+    [again] = operations.run_again([first.id]).values()
+
+    assert task.enqueue(7).id == str(again.job_id)
+
+
+def test_a_child_may_come_after_a_pruned_job_of_a_member():
+    task = keyless.using(queue_name=Size.LARGE, key=Size.LARGE)
+    parent = task.enqueue(7)
+    Job.objects.update(state=JobState.SUCCEEDED, finished_at=NOW)
+    prune(after(9))
+
+    assert keyless.using(after=parent).enqueue(8).state is JobState.READY
+    assert task.enqueue(7).state is JobState.SUCCEEDED
+
+
+def test_a_batch_may_have_both():
+    assert enqueue(keyed(**TEXT), keyed(**MEMBER), keyed("large", queue=Size.LARGE)) == [
+        (NEW, 1),
+        (RETURN, 1),
+        (RETURN, 1),
+    ]
+    assert set(Key.objects.values_list("job_id", flat=True)) == {Job.objects.get().pk}
+
+
+def test_both_rows_are_forgotten_when_the_window_is_over():
+    ended(land(**MEMBER, window=60.0))
+
+    prune(after(59))
+    assert Key.objects.count() == 2
+    prune(after(60))
+    assert Key.objects.count() == 0
+
+
+def test_a_text_costs_no_statement_for_a_twin():
+    with CaptureQueriesContext(connection) as sent:
+        land(**TEXT)
+
+    on_keys = [each for each in sent if Key._meta.db_table in each["sql"]]
+    assert len(on_keys) == (1 if connection.features.can_return_columns_from_insert else 2)
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_the_member_finds_a_stored_key_and_then_the_text_does(is_pruned):
+    old = ended(land_as_before())
+    if is_pruned:
+        prune(after(9))
+
+    assert [land(**each, now=after(10)).job_id for each in (MEMBER, TEXT, MEMBER)] == [old.job_id] * 3
+    assert Job.objects.count() == (not is_pruned)
+
+
+def test_both_releases_take_turns_with_the_generations():
+    options = {"on_conflict": "new_generation"}
+    for number in (1, 3):
+        assert ended(land(**MEMBER, **options, now=after(number))).generation == number
+        assert ended(land_as_before(**options, now=after(number + 1))).generation == number + 1
+
+
+@pytest.mark.parametrize("later", ["member", "text"])
+def test_of_two_stored_keys_the_later_generation_and_the_longer_window_count(later):
+    ids = {
+        "member": ended(land_as_before(window=60.0, now=after(later == "member"))).job_id,
+        "text": land(**TEXT, window=600.0, now=after(0.5)).job_id,
+    }
+    cancel([ids["text"]], using="default", now=NOW)
+
+    assert land(**MEMBER, window=60.0, now=after(2)).job_id == ids[later]
+    assert Key.objects.get(pk=ID).forget_at == after(600.5)
+
+
+def test_a_stored_key_that_was_run_again_leads_to_the_new_job():
+    [again] = run_again([ended(land_as_before()).job_id], using="default", now=after(1)).values()
+
+    assert land(**MEMBER, now=after(2)).job_id == again.job_id
+
+
+def test_a_copy_never_undoes_a_generation_that_read_the_clock_earlier():
+    ended(land(**MEMBER, now=after(2)))
+    second = ended(land(**TEXT, on_conflict="new_generation", now=after(1)))
+
+    assert land(**MEMBER, now=after(3)).job_id == second.job_id
+
+
+def test_a_key_that_spells_the_name_of_a_member_is_left_alone():
+    other = land(key="Size.LARGE")
+
+    assert enqueue(key=Size.LARGE) == [(NEW, 1)]
+    assert land(key="Size.LARGE").job_id == other.job_id
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_member_waits_for_an_open_enqueue_of_the_earlier_release():
+    needs_row_locks()
+    old = land_as_before()
+    row = Key.objects.get()
+    Key.objects.all().delete()
+
+    assert behind(lambda other: row.save(using=other), lambda: land(**MEMBER)).job_id == old.job_id
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_key_is_locked_before_its_twin():
+    needs_row_locks()
+    land(**MEMBER)
+
+    def lock_twin(execute, sql, *rest):
+        if Key._meta.db_table in sql and not locked:
+            result = execute(sql, *rest)
+            with second_connection() as other, transaction.atomic(using=other):
+                locked.extend(Key.objects.using(other).select_for_update(skip_locked=True))
+            return result
+        return execute(sql, *rest)
+
+    locked = []
+    with connection.execute_wrapper(lock_twin):
+        land(**MEMBER)
+
+    assert [row.pk for row in locked] == [FORMER_ID]
+
+
+def test_an_enqueue_hands_the_members_to_the_store():
+    old = land_as_before(names=(keyless.job_name,))
+
+    assert keyless.using(queue_name=Size.LARGE, key=large).enqueue(7).id == str(old.job_id)

@@ -1,0 +1,1 @@
+"""Expiry, retention, and the correction of a wrong clock."""

@@ -1,0 +1,297 @@
+"""What was written while the database's clock was ahead heals, and no wait is cut short for it (G10)."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.db import transaction
+
+from django_backwave import Limit, job, models
+from django_backwave.base.ids import new_id
+from django_backwave.core.bridge import FLUSH
+from django_backwave.core.driver.maintenance_timer import SWEEP
+from django_backwave.core.keys import Admission, Call
+from django_backwave.core.outcome import Released, Snoozed, Unroutable
+from django_backwave.core.states import JobState
+from django_backwave.models import Consumer, Job, Worker
+from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.store.database import clock
+from django_backwave.store.limits import gates
+from django_backwave.store.maintenance import clock_rewind
+from django_backwave.store.operate.adjust import reschedule
+from django_backwave.store.running import heartbeat
+from django_backwave.worker import clock_watch
+from tests.factories import (
+    FAILED,
+    LEASE,
+    NOW,
+    STRANGER,
+    WORKER,
+    after,
+    attempts,
+    claimed,
+    contents,
+    ready,
+    report,
+    row,
+    second_connection,
+    send,
+)
+from tests.store.generations import enqueue, keyed, take
+from tests.store.limits.support import Hand
+from tests.store.races import needs_row_locks
+from tests.worker.support import chores, runtime
+
+pytestmark = [pytest.mark.rest, pytest.mark.django_db]
+
+DAY = 24 * 3600.0
+AHEAD = after(2 * DAY)
+NEW, RETURN, REPLACE = Admission.NEW, Admission.RETURN, Admission.REPLACE
+
+
+def heal(now=NOW):
+    walk = clock_rewind.Rewinder(lease=20.0)
+    count = walk.step(using="default", now=now)
+    while walk.is_under_way:
+        count += walk.step(using="default", now=now)
+    return count
+
+
+def at(instant):
+    return clock.virtual(lambda _: instant)
+
+
+def announce(name, now):
+    values = {"host": "", "pid": 1, "queues": None, "names": [], "concurrency": 1, "version": ""}
+    heartbeat.announce(name=name, started_at=now, using="default", now=now, **values)
+
+
+# Jobs.
+
+
+def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
+    late = ready(now=clock.after(clock.read("default"), 2 * DAY))
+
+    chores().do(SWEEP)
+
+    assert row(late).due_at <= clock.read("default")
+
+
+def test_a_flush_is_due_at_once():
+    flush = ready(now=AHEAD, name=FLUSH, run_after=after(2 * DAY + 300))
+
+    assert (heal(), row(flush).due_at) == (1, NOW)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "seconds"), [(FAILED, 8), (Snoozed(5 * DAY), 5 * DAY), (Unroutable("no handler"), 5)]
+)
+def test_a_delay_after_an_attempt_begins_anew_once(outcome, seconds):
+    taken = claimed()
+    Job.objects.update(lease_expires_at=after(3 * DAY))
+    send(report(taken, outcome), now=AHEAD)
+
+    assert [heal(), heal()] == [1, 0]
+    assert row(taken).due_at == after(seconds)
+    assert row(taken).unroutable_since in (None, NOW)
+    [attempt] = attempts(taken)
+    assert (attempt.started_at, attempt.finished_at) == (after(1 - 2 * DAY), NOW)
+
+
+def test_an_instant_that_somebody_chose_stays():
+    for seconds in (DAY, 2 * DAY + 1):
+        ready(now=AHEAD, run_after=after(seconds))
+    moved, handed_back = claimed(now=AHEAD), claimed(now=AHEAD, run_after=after(DAY))
+    send(report(moved, FAILED), report(handed_back, Released()), now=AHEAD)
+    reschedule([moved.job_id], after(2 * DAY + 9), using="default", now=AHEAD)
+    enqueue(queue="keyed", now=AHEAD)
+    send(report(take("keyed", now=AHEAD), Unroutable("no handler"), started_after=None), now=AHEAD)
+    assert enqueue(queue="keyed", on_conflict="replace", run_after=after(3 * DAY), now=AHEAD) == [
+        (REPLACE, 1)
+    ]
+    before = contents()
+
+    assert (heal(), contents()) == (0, before)
+
+
+def test_the_walk_reaches_every_job_in_slices(monkeypatch):
+    monkeypatch.setattr(clock_rewind, "SLICE", 2)
+    places = [{}, *({"state": JobState.WAITING, "lane": lane} for lane in ("crm/a", "crm/b"))]
+    for queue in "ab":
+        for _ in range(5):
+            ready(queue=queue, state=JobState.WAITING)  # a child
+        for place in places:
+            for priority in (0, 5):
+                for now in (NOW, NOW, NOW, AHEAD, AHEAD, AHEAD, after(3 * DAY)):
+                    ready(now=now, queue=queue, priority=priority, **place)
+
+    assert clock_rewind.Rewinder(lease=20.0).step(using="default", now=NOW) == 0
+    assert heal() == 48
+    assert {each.due_at for each in Job.objects.all()} == {NOW}
+
+
+# Leases and workers.
+
+
+def test_the_leases_of_a_dead_worker_run_once_more():
+    usual, own = claimed(now=AHEAD), claimed(now=AHEAD, worker=STRANGER, lease_seconds=7.0)
+    announce(WORKER, AHEAD)
+    with at(AHEAD):
+        heartbeat.announce_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
+
+    assert [heal(), heal()] == [4, 0]
+    assert [row(each).lease_expires_at for each in (usual, own)] == [after(LEASE), after(7)]
+    assert (Worker.objects.get().seen_at, Consumer.objects.get().seen_at) == (NOW, NOW)
+
+
+def test_a_live_lease_stays_however_long_it_is():
+    claimed(lease=3 * DAY, worker=STRANGER)
+    announce(STRANGER, NOW)
+    claimed(lease_seconds=3 * DAY)
+    claimed(lease=DAY)  # it was renewed after the correction, and its worker's row was not yet
+    announce(WORKER, AHEAD)
+    before = contents()
+
+    heal()
+
+    assert contents() == before
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_locked_lease_is_corrected_by_the_next_walk():
+    needs_row_locks()
+    taken = claimed(now=AHEAD)
+    announce(WORKER, AHEAD)
+    with second_connection() as other, transaction.atomic(other):
+        Job.objects.using(other).select_for_update().get()
+        assert heal() == 0
+
+    heal()
+
+    assert row(taken).lease_expires_at == after(LEASE)
+
+
+# Limits.
+
+
+@job(limit=Limit("rewound", starts=5, per=1))
+def paced(): ...
+
+
+def starts(hand, instant):
+    with at(instant):
+        return len(hand.start())
+
+
+@pytest.mark.parametrize("step", [60, 2 * DAY])
+def test_a_rate_goes_on_and_is_not_exceeded(step):
+    with at(NOW):
+        paced.enqueue(), paced.enqueue()
+        hand = Hand([paced])
+        hand.claim()
+    assert [starts(hand, after(step)), starts(hand, after(1))] == [1, 0]
+
+    heal(after(1))
+
+    assert [starts(hand, after(1.1)), starts(hand, after(1.25))] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("spent", "spent_at", "closed_at"), [(0, NOW, AHEAD), (1, AHEAD, AHEAD), (1, AHEAD, NOW)]
+)
+def test_a_closing_lasts_as_long_as_was_asked(spent, spent_at, closed_at):
+    models.Limit.objects.create(key="crm", spent=spent, spent_at=spent_at)
+    gates.close([("crm", 3 * DAY)], using="default", now=closed_at)
+
+    heal()
+
+    assert models.Limit.objects.get().closed_until == after(3 * DAY)
+
+
+# Keys.
+
+
+def admitted(*seconds, window):
+    return [enqueue(window=window, now=after(each))[0][0] for each in seconds]
+
+
+def test_a_short_window_from_far_ahead_is_over():
+    assert admitted(2 * DAY, 0, 1, 2, window=2.0) == [NEW, NEW, RETURN, NEW]
+
+
+@pytest.mark.parametrize(("step", "window"), [(60, 2.0), (3600, 2.0), (2 * DAY, 7 * DAY)])
+def test_any_other_window_begins_anew(step, window):
+    assert admitted(step, 0, window - 0.1, window, window=window) == [NEW, RETURN, RETURN, NEW]
+
+
+def test_a_wait_for_the_key_is_no_step_of_the_clock():
+    enqueue(window=2.0, now=AHEAD)
+    readings = iter([NOW])
+
+    with clock.virtual(lambda _: next(readings, AHEAD)):
+        assert enqueue(window=2.0, now=None) == [(RETURN, 1)]
+    assert enqueue(window=2.0, now=AHEAD) == [(RETURN, 1)]
+
+
+def with_intent(new, **changes):
+    return new._replace(intent=new.intent._replace(**changes))
+
+
+def test_a_schedules_window_does_not_count_from_a_future_occurrence():
+    for now in (AHEAD, NOW):
+        assert enqueue(with_intent(keyed(window=60.0), occurrence=now), now=now)[0][0] is NEW
+
+
+@pytest.mark.parametrize("through_outbox", [False, True])
+def test_an_enqueue_from_the_future_overtakes_none_in_an_outbox(through_outbox):
+    def called(now):
+        return with_intent(
+            keyed(on_conflict="replace"), call=Call(now, new_id(), now, now + timedelta(days=1))
+        )
+
+    enqueue(called(AHEAD) if through_outbox else keyed(), now=AHEAD)
+
+    assert enqueue(called(NOW), now=after(1)) == [(REPLACE, 1)]
+
+
+# The doctor.
+
+
+def test_the_doctor_notes_rows_from_the_future():
+    def told(now):
+        return next(
+            each for each in examine(known=[], using="default", now=now) if each.check == "future-rows"
+        )
+
+    send(report(claimed(now=AHEAD)), now=AHEAD)
+    ready(now=AHEAD, run_after=after(3 * DAY))
+    ready(run_after=after(3 * DAY))
+    announce(WORKER, AHEAD)
+    models.Limit.objects.create(key="crm", spent_at=AHEAD)
+
+    assert told(NOW).severity is Severity.NOTE
+    assert told(NOW).text.endswith("2 jobs, 1 limit, 1 worker.")
+    assert told(AHEAD).severity is Severity.OK
+
+
+@pytest.mark.parametrize(
+    ("event", "walks"),
+    [("nothing", 1), ("an outage", 2), ("a step ahead", 1), ("a step back", 16)],
+)
+def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, event, walks):
+    seconds, ahead, walked = 0.0, 0.0, []
+    monkeypatch.setattr("django_backwave.worker.clock.monotonic", lambda: seconds)
+    monkeypatch.setattr(clock_rewind.Rewinder, "step", lambda _, using: walked.append(seconds) or 0)
+    watch = clock_watch.ClockWatch(runtime())
+
+    for sweep in range(900):  # an hour
+        if sweep == 100:
+            seconds += 75 * (event == "an outage")
+            ahead = {"a step ahead": 3600, "a step back": -10}.get(event, 0)
+        watch.saw(NOW + timedelta(seconds=seconds + ahead))
+        watch.rewind()
+        seconds += 4
+
+    assert len(walked) == pytest.approx(walks, abs=walks // 10)

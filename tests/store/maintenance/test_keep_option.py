@@ -1,0 +1,315 @@
+"""``keep``: a succeeded job goes by its own time, and nobody takes it for one that never was."""
+
+import json
+from datetime import timedelta
+from io import StringIO
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from django.apps import apps
+from django.core.management import call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import JobState, Resolution, job, operations
+from django_backwave.base import ids
+from django_backwave.client import discovery, registry
+from django_backwave.client.prepared import of_plain
+from django_backwave.core.work import AttemptKey
+from django_backwave.exceptions import GiveUp, InvalidJob, JobPruned
+from django_backwave.models import Job, Key, Log, Operation
+from django_backwave.store.enqueue.enqueue import insert_one
+from django_backwave.store.maintenance import keep_option, retention
+from django_backwave.testing import run_jobs
+from django_backwave.worker.database.outages import Failover
+from django_backwave.worker.pruner import Pruner
+from django_backwave.worker.watched import Watched
+from tests.worker.support import runtime
+
+pytestmark = [pytest.mark.django_db(databases=["default", "other"]), pytest.mark.rest]
+
+SECRET = "reset/4711"
+
+
+def send(context, link, fail=False):
+    if fail:
+        raise GiveUp("no")
+    return link
+
+
+def usual(context, *args):
+    return [each.output for each in context.parents()]
+
+
+@pytest.fixture(autouse=True)
+def _own_registry(clock):
+    """No other test's worker may find a job with ``keep``."""
+    discovery.discover_once()
+    clock.move_to(ids.made_at(ids.new_id()))  # some deadlines count from the ids
+    with mock.patch.object(registry._registry, "_tasks", dict(registry._registry._tasks)):
+        yield
+
+
+def mail(**options):
+    return job(takes_context=True, **{"keep": 0, "name": 'mail "é"_%'} | options)(send)
+
+
+def other():
+    return job(takes_context=True)(usual)
+
+
+def pruner(using="default"):
+    shared = runtime()
+    shared.using = using
+    made = Pruner(shared, Watched("poller"))
+    made._has_failed = True  # no other thread, which would not see the test's transaction
+    return made
+
+
+def prune(clock, made=None, **later):
+    clock.advance(**later or {"minutes": 5})
+    made = made or pruner()
+    while made.prune():
+        made._has_failed = True
+
+
+def left(using="default"):
+    return set(map(str, Job.objects.using(using).values_list("pk", flat=True)))
+
+
+def tables_with(text, using="default"):
+    models = [each for each in apps.get_app_config("django_backwave").get_models() if each._meta.managed]
+    rows = {
+        each.__name__: list(each._base_manager.using(using).values())
+        for each in models
+        if not each._meta.proxy
+    }
+    return {name for name, found in rows.items() if text in json.dumps(found, default=str)}
+
+
+def test_a_succeeded_job_goes_with_all_that_it_holds(clock):
+    sent, stays = mail().using(tags=[SECRET]).enqueue(SECRET), other().enqueue()
+    run_jobs()
+    Log.objects.create(id=ids.new_id(), job_id=sent.id, attempt=1, start_number=1, text=SECRET)
+
+    prune(clock, seconds=59)
+    assert (sent.wait(0), tables_with(SECRET)) == (SECRET, {"Job", "Log", "Tag"})
+
+    prune(clock, seconds=2)
+    assert (left(), tables_with(SECRET)) == ({stays.id}, set())
+    with pytest.raises(JobPruned, match="it ended succeeded, and was pruned"):
+        sent.wait(0)
+
+    prune(clock, days=1, minutes=6)
+    assert not Operation.objects.exists()
+
+
+def test_a_job_that_has_not_succeeded_stays_as_others_do(clock):
+    dead, cancelled = mail().enqueue(SECRET, fail=True), mail().enqueue(SECRET)
+    operations.cancel([cancelled.id])
+    run_jobs(raise_errors=False)
+
+    prune(clock, days=6)
+    assert left() == {dead.id, cancelled.id}
+    prune(clock, days=2)
+    assert left() == {dead.id}
+    prune(clock, days=23)
+    assert not left()
+
+
+@pytest.mark.parametrize(("days", "keep_done"), [(2, 7 * 86400), (20, 7 * 86400), (2, None)])
+def test_its_time_counts_in_place_of_the_setting(clock, settings, days, keep_done):
+    settings.BACKWAVE = {"KEEP_DONE": keep_done}
+    sent = mail(keep=timedelta(days=days)).enqueue(SECRET)
+    run_jobs()
+
+    prune(clock, days=days, seconds=-1)
+    assert left() == {sent.id}
+    prune(clock)
+    assert not left()
+
+
+@pytest.mark.parametrize("value", [-1, True, "0", float("nan"), timedelta(days=-1), 1e30])
+def test_a_wrong_time_is_refused(value):
+    with pytest.raises(InvalidJob, match=r"keep of .*send must be from 0 to"):
+        mail(keep=value)
+
+
+def test_a_job_under_a_former_name_goes_too(clock):
+    sent = mail(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
+    run_jobs()
+    Job.objects.filter(pk=sent.id).update(name="kept_under_its_former_name")
+
+    prune(clock)
+
+    assert not left()
+
+
+def test_a_parent_stays_for_its_child(clock):
+    made, parent = pruner(), mail().enqueue(SECRET)
+    child = other().using(after=parent, run_after=clock.now + timedelta(hours=1)).enqueue()
+    run_jobs()
+
+    prune(clock, made, hours=2)
+    run_jobs()
+    assert child.wait(0) == [SECRET]
+
+    prune(clock, made)
+    assert left() == {child.id}
+
+
+def test_a_job_may_still_come_after_it(clock):
+    parent = mail().enqueue(SECRET)
+    run_jobs()
+    prune(clock)
+
+    child = mail().using(after=parent.id).enqueue("next")
+    run_jobs()
+
+    assert child.wait(0) == "next"
+
+
+def test_its_key_still_prevents_a_duplicate(clock):
+    first = mail().using(key="k").enqueue(SECRET)
+    run_jobs()
+    prune(clock)
+
+    again = mail().using(key="k").enqueue("other")
+
+    assert (again.id, again.state, left()) == (first.id, JobState.SUCCEEDED, set())
+
+
+def test_a_prepared_enqueue_makes_no_second_job(clock):
+    prepared = mail().using(deadline=3600).prepare(SECRET)
+    prepared.enqueue()
+    run_jobs()
+    prune(clock)
+    assert tables_with(SECRET) == tables_with(prepared.digest) == set()
+
+    again = prepared.enqueue()
+
+    assert (again.id, again.state, again.created, left()) == (prepared.id, JobState.SUCCEEDED, True, set())
+    assert prepared.resolve() is Resolution.APPLIED
+
+
+def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
+    new = mail().prepare(SECRET)
+    insert_one(new.job, using="default")
+    lost = of_plain(new.job, new.backend)
+    run_jobs()
+    prune(clock, minutes=2)
+
+    assert (lost.resolve(), lost.enqueue().state, left()) == (Resolution.APPLIED, JobState.SUCCEEDED, set())
+
+
+def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
+    sent, log = mail().enqueue(SECRET), mock.Mock()
+    run_jobs()
+    prune(clock)
+    failover = Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
+
+    for job_id, lines in ((UUID(sent.id), 0), (ids.new_id(), 1)):
+        failover.recorded = AttemptKey(job_id, 1), float("inf")
+        failover._look_for_loss()
+        assert log.call_count == lines
+
+
+def test_its_delivery_goes_from_the_outbox(clock, settings):
+    settings.BACKWAVE = {"DATABASE": "other"}
+    task = mail()
+    sent = task.using(outbox="default").enqueue(SECRET)
+    stays = other().using(outbox="default").enqueue({"name": task.job_name})
+    run_jobs(database="default")
+
+    prune(clock)
+    assert (left(), tables_with(SECRET)) == ({stays.id}, set())
+    settings.BACKWAVE = {"DATABASE": "default"}
+    with pytest.raises(InvalidJob, match="can't come after"):  # the job itself has not run yet
+        other().using(after=sent.id).enqueue()
+
+    settings.BACKWAVE = {"DATABASE": "other"}
+    run_jobs()
+    prune(clock, pruner("other"))
+    assert (left("other"), tables_with(SECRET, "other")) == ({stays.id}, set())
+
+
+def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settings):
+    settings.BACKWAVE = {"DATABASE": "other"}
+    price = mail().using(key="price", on_conflict="replace", unique_for="pending")
+    price.using(outbox="default").enqueue("old")
+    clock.advance(seconds=10)
+    price.enqueue("new")
+    run_jobs()
+    prune(clock, pruner("other"), days=1)
+
+    run_jobs(database="default")
+
+    assert not left("other")
+    prune(clock, pruner("other"), days=8)
+    assert not Key.objects.using("other").exists()
+
+
+def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock, monkeypatch):
+    monkeypatch.setattr(retention, "WINDOW", 2)
+    monkeypatch.setattr(retention, "LOOKS", 1)
+    made, history = pruner(), []
+    for task, minutes in [(other(), 1)] * 4 + [(mail(), 60)] + [(other(), 1)] * 4 + [(mail(), 1)]:
+        history.append(task.enqueue(SECRET).id)
+        run_jobs()
+        clock.advance(minutes=minutes)
+
+    prune(clock, made)
+    assert left() == set(history[:-1])
+
+    prune(clock, made)
+    prune(clock, made)
+    assert left() == set(history[:-1]) - {history[4]}
+
+
+def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
+    monkeypatch.setattr(retention, "SLICE", 2)
+    for later in (60, 1):
+        for _ in range(7):
+            mail().enqueue(SECRET)
+        run_jobs()
+        clock.advance(minutes=later)
+
+    prune(clock)
+
+    assert not left()
+
+
+def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_queries):
+    other()
+
+    with django_assert_num_queries(0):
+        assert not keep_option.Search().step(registry.keeps(), keep_done=None, using="default")
+
+
+def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
+    search, keeps = keep_option.Search(), {"mail": 0.0}
+    search.step(keeps, keep_done=None, using="default")
+    clock.advance(seconds=1)
+
+    with CaptureQueriesContext(connection) as queries:
+        search.step(keeps, keep_done=None, using="default")
+
+    assert not [each for each in queries if Job._meta.db_table in each["sql"]]
+
+
+def test_the_command_counts_and_deletes_them(clock):
+    def said(*arguments):
+        call_command("backwave_prune", *arguments, stdout=(out := StringIO()))
+        return out.getvalue().strip()
+
+    mail().enqueue(SECRET)
+    other().enqueue()
+    run_jobs()
+    clock.advance(minutes=2)
+
+    assert (said("--dry-run"), said("--dry-run", "--done-days", "0")) == (
+        "Would delete 1 job.",
+        "Would delete 2 jobs.",
+    )
+    assert (said(), len(left())) == ("Deleted 1 job.", 1)

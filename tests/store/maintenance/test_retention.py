@@ -1,0 +1,379 @@
+"""Retention: what ended long ago is deleted, with exactly what hangs on it, in bounded slices."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from django.db import OperationalError, connection, transaction
+from django.db.models import RestrictedError
+from django.db.models.signals import post_delete, pre_delete
+
+from django_backwave.core.states import TERMINAL, JobState
+from django_backwave.models import Attempt, Job, Worker
+from django_backwave.store.database import failpoint
+from django_backwave.store.database.locking import lock_wait
+from django_backwave.store.maintenance import retention
+from django_backwave.store.maintenance.retention import WORKER_SILENCE, prunable, prune_workers
+from tests.app.models import Export, Invoice
+from tests.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
+from tests.store.races import locked, needs_row_locks
+
+pytestmark = pytest.mark.django_db
+committing = pytest.mark.django_db(transaction=True)
+
+DONE, DEAD = 100.0, 1000.0  # seconds that jobs of the two classes are kept
+
+
+def prune(*, keep_done=DONE, keep_dead=DEAD, limit=100, now=NOW):
+    return retention.prune(keep_done=keep_done, keep_dead=keep_dead, limit=limit, using="default", now=now)
+
+
+def ended(state, ago):
+    """Return a job with one attempt that ended some seconds ago."""
+    job = ready(state=state, finished_at=after(-ago))
+    Attempt.objects.create(
+        job_id=job.pk, number=1, worker=WORKER, finished_at=after(-ago), outcome="succeeded"
+    )
+    return job
+
+
+def left():
+    return set(Job.objects.values_list("pk", flat=True))
+
+
+@contextmanager
+def removed_app(*jobs):
+    """Have a table with a foreign key to these jobs of which Django knows nothing."""
+    key, told = Job._meta.pk, "" if connection.vendor == "mysql" else "DEFERRABLE INITIALLY DEFERRED"
+    column = (
+        f"job_id {key.db_type(connection)}, FOREIGN KEY (job_id) REFERENCES {Job._meta.db_table} (id) {told}"
+    )
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE TABLE removed ({column})")
+        try:
+            kept = [[key.get_db_prep_value(job.pk, connection)] for job in jobs]
+            cursor.executemany("INSERT INTO removed VALUES (%s)", kept)
+            yield
+        finally:
+            cursor.execute("DROP TABLE removed")
+
+
+@pytest.fixture
+def heard():
+    """Return a function that connects a receiver to a signal about jobs until the test ends."""
+    with ExitStack() as stack:
+
+        def connect(signal, receiver):
+            signal.connect(receiver, sender=Job)
+            stack.callback(signal.disconnect, receiver, sender=Job)
+
+        yield connect
+
+
+@pytest.mark.parametrize("state", sorted(TERMINAL))
+def test_age_and_class_decide(state):
+    """A job is deleted once it ended longer ago than its class is kept, and not an instant before."""
+    keep = DONE if state in (JobState.SUCCEEDED, JobState.CANCELLED) else DEAD
+    ended(state, keep + 0.000001)
+    young = ended(state, keep)
+
+    assert prune() == 1
+    assert left() == {young.pk}
+    assert prune(now=after(0.000001)) == 1
+
+
+def test_a_class_may_be_kept_for_ever():
+    """None keeps a class of jobs for ever, and only that one."""
+    done, dead = ended(JobState.SUCCEEDED, 10**6), ended(JobState.DEAD_LETTERED, 10**6)
+
+    assert prune(keep_done=None, keep_dead=None) == 0
+    assert prune(keep_dead=None) == 1
+    assert left() == {dead.pk}
+    ended(JobState.CANCELLED, 10**6)
+    assert prune(keep_done=None) == 1
+    assert done.pk not in left()
+
+
+def test_what_has_not_ended_stays():
+    """G2: no job is ever pruned before it ended, however old it is."""
+    waiting, due = ready(state=JobState.WAITING), ready()
+    running = claimed()
+
+    assert prune(now=after(10**8)) == 0
+    assert left() == {waiting.pk, due.pk, running.job_id}
+
+
+def test_bounded_oldest_first():
+    """A prune deletes so many jobs at most, the oldest of a state before the others."""
+    jobs = [ended(JobState.SUCCEEDED, 200 + seconds) for seconds in (5, 9, 1, 7)]
+    dead = ended(JobState.QUARANTINED, 5000)
+
+    assert prune(limit=3) == 3
+    assert left() == {jobs[2].pk, dead.pk}
+    assert prune(limit=2) == 2
+    assert prune(limit=2) == 0
+
+
+def test_attempts_go_with_exactly_their_jobs():
+    """A job's history goes with it, and nobody else's."""
+    old, young = ended(JobState.SUCCEEDED, 101), ended(JobState.SUCCEEDED, 99)
+
+    prune()
+
+    assert (outcomes(old), outcomes(young)) == ([], [(1, "succeeded")])
+
+
+def test_what_hangs_on_a_job_goes_by_its_own_rule():
+    """Another app's rows that point at a pruned job are treated as their on_delete says."""
+    old, young = ended(JobState.SUCCEEDED, 101), ended(JobState.SUCCEEDED, 99)
+    of_old, of_young = Export.objects.create(job=old), Export.objects.create(job=young)
+
+    assert prune() == 1
+
+    of_old.refresh_from_db()
+    of_young.refresh_from_db()
+    assert (of_old.job_id, of_young.job_id) == (None, young.pk)
+
+
+def test_signals_of_deletion_are_sent():
+    """Whoever listens for deleted jobs hears of pruned ones: they go through Django's collector."""
+    ended(JobState.SUCCEEDED, 101)
+    heard = []
+
+    def listen(instance, **_):
+        heard.append(instance)
+
+    post_delete.connect(listen, sender=Job)
+    try:
+        prune()
+    finally:
+        post_delete.disconnect(listen, sender=Job)
+
+    assert len(heard) == 1
+
+
+def test_the_real_clock_prunes():
+    """G10: without a virtual clock the database's tells what is old."""
+    ready(state=JobState.SUCCEEDED, finished_at=after(-(10**9)))
+    young = ready(state=JobState.SUCCEEDED, now=None)
+    Job.objects.filter(pk=young.pk).update(finished_at=young.enqueued_at)
+
+    assert prune(now=None) == 1
+    assert left() == {young.pk}
+
+
+def test_a_few_statements_a_slice(django_assert_max_num_queries):
+    """G12: the number of statements grows with the classes, not with the jobs."""
+    for _ in range(30):
+        ended(JobState.SUCCEEDED, 101)
+
+    with django_assert_max_num_queries(34):
+        assert prune() == 30
+
+
+@committing
+def test_a_locked_job_delays_no_prune():
+    """A job whose row somebody has locked waits for the next prune; the others do not."""
+    stuck, free = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+
+    with locked(stuck):
+        assert prune() == 1
+
+    assert free.pk not in left()
+    assert prune() == 1
+    assert Attempt.objects.count() == 0
+
+
+def test_silent_workers_are_forgotten():
+    """The row of a worker goes after a day of silence; it holds no job, whatever it says."""
+    for name, silence in (("gone", WORKER_SILENCE + 1), ("there", WORKER_SILENCE)):
+        Worker.objects.create(
+            name=name, host="h", pid=1, started_at=NOW, names=[], concurrency=1, version="1",
+            seen_at=after(-silence),
+        )  # fmt: skip
+    job = claimed(worker="gone")
+
+    assert prune_workers(using="default", now=NOW) == 1
+    assert [worker.name for worker in Worker.objects.all()] == ["there"]
+    assert Job.objects.get(pk=job.job_id).state == JobState.RUNNING
+
+
+def test_ids_are_never_used_again():
+    """A pruned job's id belongs to no later job."""
+    job = ended(JobState.SUCCEEDED, 101)
+    prune()
+
+    assert new_job().id > job.pk
+
+
+def test_a_protected_job_stays_and_the_others_go():
+    """A foreign key with PROTECT keeps its job, and stops no prune."""
+    kept, gone = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+    Invoice.objects.create(job_id=kept.pk)
+
+    assert prune() == 1
+
+    assert kept.pk in left()
+    assert gone.pk not in left()
+
+
+def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
+    """Else each prune would try them one by one, and never come to what is behind them."""
+    for age in range(2, 42):
+        Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 100 + age).pk)
+    gone = ended(JobState.SUCCEEDED, 101)
+
+    assert prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
+    with django_assert_max_num_queries(34):
+        assert prune(limit=2) == 1
+    assert gone.pk not in left()
+
+
+def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
+    """There may be millions, and it claims nothing meanwhile; the next prune goes on from there."""
+    monkeypatch.setattr(retention, "WINDOW", 3)
+    oldest, *_ = protecting = [
+        Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 150 - number // 4).pk) for number in range(12)
+    ]
+    gone, past = ended(JobState.SUCCEEDED, 101), {}
+
+    def go_on():
+        return retention.prune(keep_done=DONE, keep_dead=None, past=past, looks=2, using="default", now=NOW)
+
+    assert [go_on(), go_on()] == [0, 1], "four ended at the same instant, and are one window"
+    assert left() == {invoice.job_id for invoice in protecting}
+    assert gone.pk not in left()
+    oldest.delete()
+    assert go_on() == 1, "behind the last one it begins anew"
+
+
+@committing
+def test_a_prune_does_not_wait_for_rows_of_other_apps():
+    """Their transaction may wait for what the prune has locked: the database would end one of the two."""
+    needs_row_locks()
+    stuck, free = ended(JobState.SUCCEEDED, 102), ended(JobState.SUCCEEDED, 101)
+    Export.objects.create(job=stuck)
+
+    with second_connection() as other, transaction.atomic(using=other):
+        Export.objects.using(other).select_for_update().get()
+        with transaction.atomic(), lock_wait(5, using="default"):  # or it might wait for ever
+            assert prune() == 1
+
+    assert left() == {stuck.pk}
+    assert free.pk not in left()
+    assert prune() == 1
+
+
+@committing
+def test_a_prune_ends_where_much_is_locked(monkeypatch):
+    """As by a new index on the table of another app: its worker claims and settles nothing meanwhile."""
+    needs_row_locks()
+    for _ in range(5):
+        Export.objects.create(job=ended(JobState.SUCCEEDED, 101))
+    tries, delete = [], retention._delete_these
+    monkeypatch.setattr(retention, "_delete_these", lambda *given: tries.append(given) or delete(*given))
+    monkeypatch.setattr(retention, "MOST_WAITS", 2, raising=False)
+
+    with second_connection() as other, transaction.atomic(using=other):
+        list(Export.objects.using(other).select_for_update())
+        assert prune() == 0
+
+    assert len(tries) == 2
+    assert prune() == 5
+
+
+def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+    """Let so many deletes end as InnoDB ends the loser of a deadlock."""
+    errors = [OperationalError(1213, "Deadlock found when trying to get lock") for _ in range(times)]
+
+    def lose() -> None:
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setitem(failpoint._armed, "prune: jobs deleted", lose)
+
+
+@committing
+@pytest.mark.parametrize(("times", "deleted"), [(1, 8), (retention.MOST_WAITS, 0)])
+def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
+    for _ in range(8):
+        ended(JobState.SUCCEEDED, 101)
+    lose_deadlocks(monkeypatch, times)
+
+    assert prune() == deleted
+    assert len(left()) == Attempt.objects.count() == 8 - deleted
+
+
+@committing
+def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
+    ended(JobState.SUCCEEDED, 101)
+    lose_deadlocks(monkeypatch, 1)
+
+    with pytest.raises(OperationalError, match="Deadlock"), transaction.atomic():
+        prune()
+
+
+@committing
+def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch):
+    """The table of an app that was removed, or that is not installed where the worker runs."""
+    monkeypatch.setattr(retention, "PART", 3)
+    jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(8)]
+    with removed_app(jobs[4]):
+        assert prune() == 7
+    assert left() == {jobs[4].pk}
+    assert Attempt.objects.get().job_id == jobs[4].pk
+
+
+@committing
+def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch):
+    """It tries each by itself, and claims and settles nothing meanwhile."""
+    monkeypatch.setattr(retention, "MOST_REFUSALS", 3, raising=False)
+    jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(5)]
+    tries, delete = [], retention._delete_these
+    monkeypatch.setattr(retention, "_delete_these", lambda *given: tries.append(given) or delete(*given))
+    past = {}
+
+    def go_on():
+        tries.clear()
+        count = retention.prune(keep_done=DONE, keep_dead=None, past=past, looks=9, using="default", now=NOW)
+        return count, len(tries)
+
+    with removed_app(*jobs[:4]):
+        assert go_on() == (0, 3), "all, the first, the second"
+        assert go_on() == (0, 3), "the rest, the third, the fourth"
+        assert go_on() == (1, 1)
+        assert go_on() == (0, 3), "behind the last one it begins anew"
+
+
+def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, heard):
+    """The next prune looks behind this window, and comes back to it after all others."""
+    monkeypatch.setattr(retention, "WINDOW", 6)
+    jobs = [ended(JobState.SUCCEEDED, 120 - number) for number in range(8)]
+    kept = jobs[1]
+
+    def refuse(instance, **_):
+        if instance == kept:
+            raise RestrictedError("another row keeps it", {kept})
+
+    heard(pre_delete, refuse)
+
+    assert prune(limit=4) == 4
+    assert left() == {kept.pk, *(job.pk for job in jobs[5:])}
+
+
+def test_a_worker_does_not_try_each_of_many_jobs_that_others_keep(monkeypatch, heard):
+    """RESTRICT is found out by trying, and it claims and settles nothing meanwhile."""
+    monkeypatch.setattr(retention, "MOST_REFUSALS", 3)
+    for _ in range(5):
+        ended(JobState.SUCCEEDED, 101)
+    tried = []
+
+    def refuse(instance, **_):
+        tried.append(instance)
+        raise RestrictedError("another row keeps it", {instance})
+
+    heard(pre_delete, refuse)
+
+    assert retention.prune(keep_done=DONE, keep_dead=None, looks=9, using="default", now=NOW) == 0
+    assert len(tried) == 3

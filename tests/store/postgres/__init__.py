@@ -1,0 +1,1 @@
+"""PostgreSQL's own statements and storage."""

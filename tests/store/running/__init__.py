@@ -1,0 +1,1 @@
+"""The writes while a job runs."""

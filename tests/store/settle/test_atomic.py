@@ -1,0 +1,666 @@
+"""Atomic completion (G7): the handler's writes and its fenced success are both there, or neither is."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import pytest
+from django.contrib.auth.models import Permission
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    ProgrammingError,
+    connection,
+    connections,
+    transaction,
+)
+
+from django_backwave.core.outcome import InDoubt, Succeeded
+from django_backwave.core.protocol import Verdict
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import NotAtomic
+from django_backwave.models import Attempt, Job, Lease
+from django_backwave.store.database import clock
+from django_backwave.store.maintenance.expire import expire
+from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.postgres import plan_cache
+from django_backwave.store.running.heartbeat import renew
+from django_backwave.store.settle import atomic
+from django_backwave.store.settle.atomic import GAP, CompletionState, DatabaseBusy, LeaseGone, completing
+from tests.app.models import Entry
+from tests.factories import (
+    ERROR,
+    LEASE,
+    NOW,
+    STRANGER,
+    WORKER,
+    after,
+    attempts,
+    claim,
+    claimed,
+    contents,
+    outcomes,
+    reclaimed,
+    report,
+    row,
+    second_connection,
+    send,
+)
+from tests.store.races import PATIENCE, behind, locked, needs_row_locks, together
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.first]
+
+
+def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
+    """Run an atomic job that writes an entry, and return its gate."""
+    gate = gate or CompletionState()
+    with completing(
+        gate,
+        job,
+        worker=worker,
+        report=lambda: report(job, Succeeded(output)),
+        using="default",
+        now=now,
+    ):
+        Entry.objects.create(key=str(job.job_id), value="written")
+        during()
+    return gate
+
+
+def refused(job, error, during=bool, **options):
+    """Run an atomic job that must end in this error, and see that it has left nothing."""
+    gate = CompletionState()
+    with pytest.raises(error) as caught:
+        complete(job, during, gate=gate, **options)
+    assert not gate.written
+    assert not connection.in_atomic_block
+    assert list(Entry.objects.all()) == []
+    assert JobState.SUCCEEDED.value != row(job).state
+    return caught.value
+
+
+def test_the_writes_and_the_success_are_one():
+    job = claimed()
+
+    gate = complete(job)
+
+    assert gate.written
+    assert Entry.objects.count() == 1
+    done = row(job)
+    assert (done.job_state, done.output, done.worker, done.failures) == (JobState.SUCCEEDED, "done", "", 0)
+    assert done.lease_expires_at is None
+    assert (done.started_at, done.finished_at) == (after(1), NOW)
+    [attempt] = attempts(job)
+    assert (attempt.number, attempt.outcome, attempt.worker) == (1, "succeeded", WORKER)
+
+
+def sql(text):
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        return cursor.fetchall() if cursor.description else None
+
+
+@pytest.mark.only_on("postgres")
+class TestOnPostgres:
+    @pytest.fixture(autouse=True)
+    def _new_session(self):
+        connection.close()
+        yield
+        connection.close()
+
+    def test_it_begins_with_its_level_and_completes_by_a_kept_plan(self, django_assert_num_queries):
+        complete(claimed())
+        sql("SET default_transaction_isolation = 'serializable'")
+        job, levels = claimed(), []
+
+        with django_assert_num_queries(5) as sent:  # with BEGIN, COMMIT and the handler's two
+            complete(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
+
+        assert levels == [("read committed",)]
+        assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
+
+    def test_a_session_that_has_lost_the_plan_keeps_the_handlers_work(self):
+        complete(claimed())
+
+        for job in (claimed(), claimed()):
+            complete(job, lambda: sql("DEALLOCATE ALL"))
+            assert outcomes(job) == [(1, "succeeded")]
+        assert Entry.objects.count() == 3
+
+    def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
+        """A pooler hands out a session in which another client has prepared it."""
+        complete(claimed())
+        del plan_cache._names[connection.connection]
+
+        complete(job := claimed())
+
+        assert (outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
+
+    def test_a_dead_connection_is_found_before_the_handler_runs(self):
+        job, [(pid,)], ran = claimed(), sql("SELECT pg_backend_pid()"), []
+        with second_connection() as alias, connections[alias].cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+
+        with pytest.raises(DatabaseBusy):
+            complete(job, lambda: ran.append(1))
+
+        assert not ran
+
+
+def test_an_exception_takes_both_back():
+    job = claimed()
+    before = contents()
+
+    def fail():
+        raise KeyError("no stock")
+
+    refused(job, KeyError, fail)
+
+    assert contents() == before
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"now": after(LEASE)}, {"worker": STRANGER}],
+    ids=["lease over", "another worker"],
+)
+def test_the_fence_is_asked_as_a_whole(changes):
+    """G4: and at SQLite's begin, where nobody can write in between."""
+    job = claimed()
+    before = contents()
+
+    refused(job, LeaseGone, **changes)
+
+    assert contents() == before
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
+    """G4: PostgreSQL's ``now()`` would still show the time of BEGIN."""
+    job = claimed()
+
+    def ends():
+        with second_connection() as other:
+            Job.objects.using(other).update(lease_expires_at=clock.instant(other))
+
+    refused(job, LeaseGone, ends, now=None)
+
+
+def test_an_older_attempt_writes_nothing():
+    job = claimed()
+    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
+    newer = reclaimed(job, worker=WORKER, now=after(LEASE))
+    before = contents()
+
+    refused(job, LeaseGone, now=after(LEASE))
+
+    assert contents() == before
+    assert newer.attempt == 2
+
+
+# What others do between the begin and the completion. SQLite lets nobody.
+
+
+def _swept(job, other):
+    assert expire(jitter=lambda: 0.0, using=other, now=after(LEASE))
+
+
+def _swept_and_claimed(job, other):
+    _swept(job, other)
+    assert claim(job.queue, 1, worker=STRANGER, lease=LEASE, using=other, now=after(LEASE))
+
+
+def _claimed_by_the_same_worker(job, other):
+    _swept(job, other)
+    [newer] = claim(job.queue, 1, worker=WORKER, lease=LEASE, using=other, now=after(LEASE))
+    assert newer.attempt == job.attempt + 1
+
+
+def _requeued(job, other):
+    _swept(job, other)
+    requeue([job.job_id], using=other, now=after(LEASE))
+    assert row(job, other).job_state is JobState.READY
+
+
+RACES = {
+    "swept": (_swept, {}),
+    "swept and claimed by another": (_swept_and_claimed, {}),
+    "swept and claimed by the same worker": (_claimed_by_the_same_worker, {}),
+    "dead-lettered": (_swept, {"max_attempts": 1}),
+    "dead-lettered and requeued": (_requeued, {"max_attempts": 1}),
+}
+
+
+@pytest.mark.parametrize("race", RACES)
+def test_who_loses_the_lease_within_writes_nothing(race):
+    needs_row_locks()
+    happens, options = RACES[race]
+    job = claimed(**options)
+
+    with second_connection() as other:
+
+        def during():
+            happens(job, other)
+            nonlocal theirs
+            theirs = row(job, other), outcomes(job)
+
+        theirs = None
+        refused(job, LeaseGone, during)
+
+    assert theirs is not None
+    assert row(job).__dict__ | {"_state": 0} == theirs[0].__dict__ | {"_state": 0}
+    assert outcomes(job) == [(1, "abandoned")]
+
+
+def test_a_cancel_that_nobody_noticed_does_not_stop_the_success():
+    """G8."""
+    needs_row_locks()
+    job = claimed()
+
+    with second_connection() as other:
+        complete(job, lambda: cancel([job.job_id], using=other, now=NOW))
+
+    assert row(job).job_state is JobState.SUCCEEDED
+    assert row(job).cancel_requested_at is not None
+    assert Entry.objects.count() == 1
+
+
+def test_a_heartbeat_goes_on_within():
+    needs_row_locks()
+    job = claimed()
+
+    with second_connection() as other:
+        beat = {job.key: None}
+        complete(job, lambda: renew(beat, worker=WORKER, lease=LEASE, using=other, now=after(30)))
+
+    assert row(job).job_state is JobState.SUCCEEDED
+
+
+def test_the_completion_waits_for_the_sweep_and_is_refused():
+    """The guard is asked again after the wait, by the row as it was committed."""
+    needs_row_locks()
+    job = claimed()
+
+    def sweep(other):
+        _swept(job, other)
+
+    def finish():
+        with pytest.raises(LeaseGone):
+            complete(job)
+
+    behind(sweep, finish)
+
+    assert list(Entry.objects.all()) == []
+    assert outcomes(job) == [(1, "abandoned")]
+
+
+def test_the_completion_waits_for_a_lock_that_changes_nothing():
+    needs_row_locks()
+    job = claimed()
+
+    def lock(other):
+        cancel([job.job_id], using=other, now=NOW)
+
+    behind(lock, lambda: complete(job))
+
+    assert row(job).job_state is JobState.SUCCEEDED
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
+    if connection.vendor == "mysql":
+        with connection.cursor() as cursor:
+            cursor.execute("SET SESSION innodb_lock_wait_timeout = 1")
+    job = claimed()
+
+    with locked(job):
+        refused(job, DatabaseBusy)
+
+    complete(job)
+    connection.close()
+
+
+@pytest.mark.only_on("postgres")
+def test_a_deadlock_that_ends_the_completion_is_no_failure():
+    """An operator's request changes the job and the handler's rows, in the other order."""
+    job = claimed()
+    mine = Entry.objects.create(key="mine", value="new")
+    waits = threading.Event()
+
+    def handler():
+        Entry.objects.filter(pk=mine.pk).update(value="handler")
+        with connection.cursor() as cursor:
+            cursor.execute("SET LOCAL deadlock_timeout = '500ms'")  # who notices it is its victim
+        waits.set()
+        behind_job.wait(PATIENCE)
+
+    behind_job = threading.Event()
+
+    def request():
+        with transaction.atomic():
+            with connection.cursor() as cursor:
+                cursor.execute("SET LOCAL deadlock_timeout = '60s'")
+            waits.wait(PATIENCE)
+            Job.objects.select_for_update().get(pk=job.job_id)
+            behind_job.set()
+            Entry.objects.filter(pk=mine.pk).update(value="request")
+
+    def attempt():
+        with pytest.raises(DatabaseBusy):
+            complete(job, handler)
+
+    together(attempt, request)
+
+    mine.refresh_from_db()
+    assert (mine.value, Entry.objects.count()) == ("request", 1)
+    assert row(job).job_state is JobState.RUNNING
+
+
+def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
+    """Also on MySQL, which might walk an index over all running jobs and lock them."""
+    others = [claimed() for _ in range(3)]
+    job = claimed()
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
+
+    with locked(*others):
+        complete(job)
+
+    assert row(job).job_state is JobState.SUCCEEDED
+
+
+# Beginning.
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
+    """SQLite has one write lock, and it is not the handler's fault that somebody else holds it."""
+    job = claimed()
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "timeout", 0.2)
+    with second_connection() as other, transaction.atomic(using=other):
+        refused(job, DatabaseBusy)
+    connection.close()
+
+    complete(job)
+
+
+@pytest.mark.only_on("sqlite")
+def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypatch):
+    job = claimed()
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "transaction_mode", None)
+    with second_connection() as other:
+        connections[other].settings_dict["OPTIONS"]["timeout"] = 0.1
+
+        def during():
+            with pytest.raises(DatabaseError, match="locked"):
+                cancel([job.job_id], using=other, now=NOW)
+
+        complete(job, during)
+    assert connection.transaction_mode is None
+    connection.close()
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_atomic_step_does_not_begin_under_another_workers_lease():
+    step = atomic.stepping(claimed(now=None), lambda _: True, worker=STRANGER, using="default", waits=bool)
+
+    with pytest.raises(LeaseGone), step:
+        pytest.fail("The step has begun.")
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_lease_that_ran_out_within_is_still_ours():
+    """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
+    job = claimed(now=None)
+
+    def outlast_the_lease():
+        time.sleep(0.01)  # SQLite's clock counts milliseconds
+        Lease.objects.filter(pk=job.job_id).update(lease_expires_at=datetime.now(UTC))
+        time.sleep(0.01)
+
+    complete(job, outlast_the_lease, now=None)
+
+    assert row(job).job_state is JobState.SUCCEEDED
+
+
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize(
+    ("took", "later", "pause"),
+    [(0.01, 0.0, 0.01), (9.0, 0.0, GAP), (9.0, 0.05, GAP - 0.05), (0.0, -90.0, GAP)],
+)
+def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, took, later, pause):
+    """Who waits for the lock elsewhere looks only now and then, and would find it taken each time."""
+    now, slept = [100.0], []
+    monkeypatch.setattr(atomic.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(atomic.time, "sleep", slept.append)
+
+    def run(seconds):
+        now[0] += seconds
+
+    complete(claimed(), lambda: run(took))
+    run(later)
+    complete(claimed())
+
+    assert slept[-1] == pytest.approx(pause)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
+def test_a_stricter_level_of_the_connection_is_not_used(level):
+    """Otherwise the job's own heartbeat would make its completion fail."""
+    job = claimed()
+    strict = {
+        "postgresql": f"SET default_transaction_isolation = '{level.lower()}'",
+        "mysql": f"SET SESSION TRANSACTION ISOLATION LEVEL {level}",
+    }
+    with connection.cursor() as cursor:
+        cursor.execute(strict[connection.vendor])
+
+    with second_connection() as other:
+
+        def during():
+            Entry.objects.count()
+            renew({job.key: None}, worker=WORKER, lease=LEASE, using=other, now=after(30))
+
+        complete(job, during)
+    connection.close()
+
+    assert row(job).job_state is JobState.SUCCEEDED
+
+
+def test_without_autocommit_there_is_nothing_to_commit():
+    job = claimed()
+    connection.ensure_connection()
+    transaction.set_autocommit(False)
+    try:
+        refused(job, NotAtomic)
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
+
+
+def test_it_is_the_outermost_transaction():
+    job = claimed()
+    with pytest.raises(RuntimeError, match="durable"), transaction.atomic():
+        complete(job)
+
+    assert row(job).job_state is JobState.RUNNING
+
+
+# What a handler may do to its transaction.
+
+
+def _caught_without_a_block():
+    with suppress(IntegrityError):
+        Entry.objects.create(key="twice", value="")
+        Entry.objects.create(key="twice", value="")
+
+
+def _durable():
+    with transaction.atomic(durable=True):
+        pass
+
+
+def _commit():
+    transaction.commit()
+
+
+def _query_after_closing():
+    connection.close()
+    Entry.objects.count()
+
+
+MISUSES = {
+    "set_rollback": (lambda: transaction.set_rollback(True), NotAtomic, "marked to be rolled back"),
+    "an error caught within": (_caught_without_a_block, NotAtomic, "marked to be rolled back"),
+    "a closed connection": (lambda: connection.close(), NotAtomic, "closed the connection"),
+    "a query after a close": (_query_after_closing, NotAtomic, "closed the connection"),
+    "a block left open": (lambda: transaction.atomic().__enter__(), NotAtomic, "atomic() block open"),
+    "a durable block": (_durable, RuntimeError, "durable"),
+    "a commit": (_commit, transaction.TransactionManagementError, "forbidden"),
+    "SQL that is wrong": (lambda: connection.cursor().execute("SELEC"), DatabaseError, ""),
+}
+
+
+@pytest.mark.parametrize("misuse", MISUSES)
+def test_who_spoils_the_transaction_fails_with_a_clear_error(misuse):
+    does, error, words = MISUSES[misuse]
+    job = claimed()
+    before = contents()
+
+    def run():
+        assert words in str(refused(job, error, does))
+
+    together(run)  # in a thread, and so with connections, of its own
+
+    assert contents() == before
+    complete(job)
+
+
+def test_a_connection_that_was_exchanged_is_noticed():
+    job = claimed()
+
+    def exchange():
+        connections["default"].connection.close()
+        del connections["default"]
+
+    def run():
+        with pytest.raises(NotAtomic, match="closed the connection"):
+            complete(job, exchange)
+
+    together(run)  # in a thread, and so with connections, of its own
+
+    assert row(job).job_state is JobState.RUNNING
+    assert Entry.objects.count() == 0
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_savepoints_within_are_the_handlers_own():
+    job = claimed()
+
+    def during():
+        with transaction.atomic():
+            Entry.objects.create(key="kept", value="")
+        with suppress(ValueError), transaction.atomic():
+            Entry.objects.create(key="taken back", value="")
+            raise ValueError
+        with suppress(IntegrityError), transaction.atomic():
+            Entry.objects.create(key="kept", value="")
+        with transaction.atomic(using="other"):
+            Entry.objects.using("other").create(key="elsewhere", value="")
+
+    complete(job, during)
+
+    assert set(Entry.objects.values_list("key", flat=True)) == {str(job.job_id), "kept"}
+
+
+def test_a_deferred_constraint_fails_the_attempt_and_says_why():
+    """It is that failure, whether the database speaks before COMMIT or in it."""
+    job = claimed()
+    before = contents()
+    gate = CompletionState()
+
+    with pytest.raises(IntegrityError) as caught:
+        complete(
+            job,
+            lambda: Permission.objects.create(codename="x", name="x", content_type_id=987_654),
+            gate=gate,
+        )
+
+    assert contents() == before
+    assert gate.written is (connection.vendor == "sqlite"), "there alone it is COMMIT that refuses"
+    assert send(report(job, InDoubt(ERROR))) == [Verdict.APPLIED]
+    assert outcomes(job) == [(1, "failed")]
+    assert "constraint" in str(caught.value).lower()
+
+
+def test_an_error_after_the_commit_changes_nothing():
+    job = claimed()
+    gate = CompletionState()
+
+    def later():
+        raise ProgrammingError("after the commit")
+
+    with pytest.raises(ProgrammingError):
+        complete(job, lambda: transaction.on_commit(later), gate=gate)
+
+    assert gate.written
+    assert row(job).job_state is JobState.SUCCEEDED
+    assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]
+    assert outcomes(job) == [(1, "succeeded")]
+    assert Entry.objects.count() == 1
+
+
+# A COMMIT whose reply was lost.
+
+
+def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
+    job = claimed()
+
+    assert send(report(job, InDoubt(ERROR))) == [Verdict.APPLIED]
+
+    assert (row(job).job_state, row(job).failures) == (JobState.READY, 1)
+    assert outcomes(job) == [(1, "failed")]
+
+
+def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
+    job = claimed()
+    complete(job)
+    before = contents()
+
+    assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]
+
+    assert contents() == before
+
+
+def test_a_doubt_about_a_commit_that_was_swept_is_stale():
+    job = claimed()
+    expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
+    before = contents()
+
+    assert send(report(job, InDoubt(ERROR)), now=after(LEASE)) == [Verdict.STALE]
+
+    assert contents() == before
+
+
+def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
+    needs_row_locks()
+    job = claimed()
+
+    with second_connection() as other:
+        with transaction.atomic(using=other):
+            list(type(row(job)).objects.using(other).filter(pk=job.job_id).select_for_update())
+            assert send(report(job, InDoubt(ERROR))) == [Verdict.LOCKED]
+            Attempt.objects.using(other).create(
+                job_id=job.job_id,
+                number=job.attempt,
+                worker=WORKER,
+                outcome="succeeded",
+                finished_at=NOW,
+            )
+        assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]

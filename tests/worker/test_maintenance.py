@@ -1,0 +1,137 @@
+"""An idle sweep is one statement, and a backlog of old jobs is pruned beside the poller."""
+
+import threading
+from functools import partial
+
+import pytest
+from django.db import OperationalError, connection
+
+from django_backwave.core.driver.maintenance_timer import SWEEP
+from django_backwave.core.latches import BLOCKING, MUST_UNBLOCK
+from django_backwave.core.states import JobState
+from django_backwave.features.steps.store import events
+from django_backwave.models import Event, Job, Latch
+from django_backwave.store.latches import sweep
+from django_backwave.store.maintenance import expire, retention, sweep_precheck
+from django_backwave.worker import pruner
+from django_backwave.worker.database.shared_connection import SharedConnection
+from django_backwave.worker.watched import Watched
+from tests.factories import NOW, claimed, lapsed, ready, row
+from tests.processes import PATIENCE, wait_until
+from tests.worker.support import chores, runtime
+
+FINDERS = (expire.lapsed, expire.not_started_in_time, sweep.unswept, events.unswept)
+
+WORK = {
+    "a lapsed lease": (expire.lapsed, lapsed),
+    "a ready job that has expired": (expire.not_started_in_time, partial(ready, expires_at=NOW)),
+    "a waiting job that has expired": (
+        expire.not_started_in_time,
+        partial(ready, expires_at=NOW, state=JobState.WAITING.value),
+    ),
+    "a parent": (sweep.unswept, partial(ready, latching=BLOCKING)),
+    "a parent that has ended": (sweep.unswept, partial(ready, latching=MUST_UNBLOCK)),
+    "a fresh latch": (
+        sweep.unswept,
+        lambda: Latch.objects.create(parent_id=ready().pk, child_id=ready().pk, if_failed=0, fresh=True),
+    ),
+    "a fresh event": (
+        events.unswept,
+        lambda: Event.objects.create(job_id=ready().pk, name="paid", value=1, sent_at=NOW, fresh=True),
+    ),
+}
+
+
+@pytest.mark.django_db
+class TestSweep:
+    @pytest.mark.parametrize(("finder", "make"), WORK.values(), ids=WORK)
+    def test_one_question_finds_each_kind_of_work(self, finder, make):
+        claimed(now=None)
+        assert sweep_precheck.with_work(FINDERS, using="default").due == set()
+
+        make()
+
+        assert sweep_precheck.with_work(FINDERS, using="default").due == {finder}
+
+    def test_an_idle_one_is_one_statement(self, django_assert_num_queries):
+        worker = chores()
+        worker.do(SWEEP)  # with the walks that come once a minute
+        worker._add_ons[1]._revive_at = float("inf")
+
+        with django_assert_num_queries(1):
+            assert not worker.do(SWEEP)
+
+    def test_it_does_what_it_has_found(self):
+        abandoned, late = lapsed(), ready(expires_at=NOW)
+
+        chores().do(SWEEP)
+
+        assert (row(abandoned).job_state, row(late).job_state) == (JobState.READY, JobState.CANCELLED)
+
+
+@pytest.mark.django_db(transaction=True)
+class TestBacklog:
+    @pytest.fixture
+    def slices(self, monkeypatch):
+        """Leave seven old jobs, two for each slice. Return the threads that have done the slices."""
+        for _ in range(7):
+            ready(state=JobState.SUCCEEDED.value, finished_at=NOW.replace(year=2001))
+        threads, prune = [], retention.prune
+
+        def two(**options):
+            threads.append(threading.current_thread())
+            return prune(limit=2, **options)
+
+        monkeypatch.setattr(retention, "prune", two)
+        monkeypatch.setattr(retention, "SLICE", 2)
+        monkeypatch.setattr(SharedConnection, "_take_turn", lambda _: False)  # no worker would close it
+        return threads
+
+    def in_other_threads(self, monkeypatch, do):
+        prune = retention.prune
+
+        def first_do(**options):
+            if threading.current_thread() is not threading.main_thread():
+                do()
+            return prune(**options)
+
+        monkeypatch.setattr(retention, "prune", first_do)
+
+    def test_only_the_first_full_slice_holds_up_the_poller(self, slices):
+        worker = pruner.Pruner(runtime(), Watched("poller"))
+
+        wait_until(lambda: not worker.prune())
+
+        assert not Job.objects.exists()
+        mine = [each is threading.current_thread() for each in slices]
+        assert mine == ([True] * 4 if connection.vendor == "sqlite" else [True, False, False, False, True])
+
+    @pytest.mark.only_on("postgres", "mysql")
+    def test_without_a_further_connection_the_poller_does_it(self, slices, monkeypatch):
+        tries = []
+
+        def refuse():
+            tries.append(1)
+            raise OperationalError("too many connections")
+
+        self.in_other_threads(monkeypatch, refuse)
+        worker = pruner.Pruner(runtime(), Watched("poller"))
+
+        wait_until(lambda: not worker.prune())
+
+        assert (Job.objects.count(), len(tries)) == (0, 1)
+
+    @pytest.mark.only_on("postgres", "mysql")
+    def test_a_slice_that_hangs_stops_neither_the_poller_nor_the_prune(self, slices, monkeypatch):
+        go_on = threading.Event()
+        self.in_other_threads(monkeypatch, lambda: go_on.wait(PATIENCE))
+        worker = pruner.Pruner(runtime(), Watched("poller"))
+        try:
+            assert [worker.prune() for _ in range(5)] == [True] * 5
+            assert Job.objects.count() == 5
+            monkeypatch.setattr(pruner, "HUNG_AFTER", 0.0)
+            wait_until(lambda: not worker.prune())
+            assert not Job.objects.exists()
+        finally:
+            go_on.set()
+            worker._thread.join(PATIENCE)
