@@ -1,6 +1,6 @@
 """What a job costs, beside its floor: medians and ratios of rounds, and their table. Pure.
 
-A result names its `case`. That of a timed run has its `round`, its `rate`, and the processor time for each
+A result names its `case`. That of a timed run has its `round`, its `rate`, and the CPU time for each
 job of `client` and `server` in µs; that of a counted run has the `statements` for each job.
 """
 
@@ -24,7 +24,7 @@ SPREAD = (
 
 
 def processor(result: Result) -> float | None:
-    """Return the processor time of client and server together; None unless both are known."""
+    """Return the CPU time of client and server together; None unless both are known."""
     client, server = result.get("client"), result.get("server")
     return None if client is None or server is None else client + server
 

@@ -1,4 +1,4 @@
-"""Processor time of other processes, as Linux accounts for it: to the nanosecond while they live."""
+"""CPU time of other processes, as Linux accounts for it: to the nanosecond while they live."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SERVER = "BENCH_SERVER_PID"
 
 
 def seconds(pid: int) -> float:
-    """Return the processor time of a process and its descendants, with all threads and children that ended.
+    """Return the CPU time of a process and its descendants, with all threads and children that ended.
 
     Raises OSError if there is no such process.
     """

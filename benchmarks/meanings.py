@@ -12,12 +12,12 @@ MEANINGS = {
     "for the worker's next poll.",
     "request": "A plain enqueue slows your view about as much as saving one more row, and an enqueue with a "
     "key or `after=` as much as saving a few rows.",
-    "work": "The queue adds less than a millisecond of processor time to a handler's queries, and an atomic "
+    "work": "The queue adds less than a millisecond of CPU time to a handler's queries, and an atomic "
     "job costs more because it needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
-    "start-up time of a Django process.",
+    "startup time of a Django process.",
     "celery": "Each task's start is committed to the database, but the three workers differ by less than a "
     "millisecond a task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "

@@ -22,7 +22,7 @@ MEASURES = {
     "in a loop without a queue",
     "features": "what the default logging, a limit and a chain of jobs cost, compared with empty jobs "
     "without them",
-    "runners": "what a job costs in a child process (a runner) and in a thread, and how much start-up time "
+    "runners": "what a job costs in a child process (a runner) and in a thread, and how much startup time "
     "and memory a runner needs",
     "celery": "how fast a backlog of empty Celery tasks is finished, compared with Celery's own worker on "
     "Redis and on RabbitMQ",

@@ -92,7 +92,7 @@ class Workers:
         return [memory(process.pid, stamps) for process in self._running]
 
     def seconds(self) -> float:
-        """Return the processor time that all workers have taken so far, with their children."""
+        """Return the CPU time that all workers have taken so far, with their children."""
         return sum(cpu.seconds(process.pid) for process in self._running)
 
     def kill(self, process: subprocess.Popen[bytes]) -> None:

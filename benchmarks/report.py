@@ -73,7 +73,7 @@ BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
     "arrivals": "Jobs one by one",
-    "startup": "Start-up",
+    "startup": "Startup",
     "pickup": "Pick-up",
     "celery": "Celery tasks",
     "sqlite": "SQLite",

@@ -35,7 +35,7 @@ ARRIVING = {1: 5, 3: 16}
 IDLE_STATEMENTS, LIMITED_TRIPS = 74, 2
 #: The 99th percentile of the waits beside a prune, as a multiple of the usual one.
 PRUNING = 2.0
-#: Processor time, as a multiple of that in the project without the app.
+#: CPU time, as a multiple of that in the project without the app.
 STARTUP = {startup.SETUP: 1.25, startup.CHECK: 1.35, startup.MIGRATE: 1.6, startup.TEST: 1.7}
 FLAT = {flat.BACKLOG: 0.8, flat.FUTURE: 0.8, flat.QUEUES: 0.8, flat.HELD: 0.7}
 ENQUEUE_BULK = 0.8
@@ -44,7 +44,7 @@ PICKUP = {"p50": 2.5, "p99": 5.0}
 PICKUP_TIMES = 1.2
 #: Milliseconds: half a poll.
 POLLED = pickup.POLL * 1000 / 2
-#: An enqueue in a request: its processor time in ORM inserts, and its statements.
+#: An enqueue in a request: its CPU time in ORM inserts, and its statements.
 REQUEST = {calls.NEW_KEY: 2.0, calls.OLD_KEY: 4.0, calls.AFTER: 3.0}
 REQUEST_STATEMENTS = {
     calls.PLAIN: 1,
@@ -54,12 +54,12 @@ REQUEST_STATEMENTS = {
     calls.OLD_KEY: 5,
     calls.AFTER: 6,
 }
-#: Of the speed of each one's floor, by processor time.
+#: Of the speed of each one's floor, by CPU time.
 ATOMIC, LOGGED = 0.5, 0.75
 ATOMIC_STATEMENTS = 6
-#: Milliseconds of processor time that a job may take more in a runner than in a thread.
+#: Milliseconds of CPU time that a job may take more in a runner than in a thread.
 RUNNER = 3.0
-#: The caller's processor time for a `delay()` on backwave://, as a multiple of that on Redis.
+#: The caller's CPU time for a `delay()` on backwave://, as a multiple of that on Redis.
 DELAY = 1.5
 #: The share of a core that an idle worker may take while jobs sleep.
 IDLE = 0.01
@@ -99,13 +99,13 @@ def targets(results: Mapping[str, Results]) -> list[Target]:
 
 
 def of_arrivals(results: Results) -> Iterator[Target]:
-    """Statements and processor time at one job a second, the idle worker, a limited job and the prune."""
+    """Statements and CPU time at one job a second, the idle worker, a limited job and the prune."""
     for workers, wanted in ARRIVING.items():
         count = arrivals.statements(results, arrivals.case(OURS[0], 1, workers))
         figure = f"one job a second, {workers} at work: statements, rounded"
         yield Target.at_most(figure, wanted, count and round(count), whole)
     cost = arrivals.beside_rival(results, OURS[0], 1, 1)
-    yield Target.at_most(f"one job a second: processor time, beside {arrival.RIVAL.name}", 1.0, cost, times)
+    yield Target.at_most(f"one job a second: CPU time, beside {arrival.RIVAL.name}", 1.0, cost, times)
     count = arrivals.statements(results, f"{OURS[0]}, {arrivals.IDLE}")
     yield Target.at_most(
         "an idle worker: statements a minute", IDLE_STATEMENTS, count and round(count), whole
@@ -118,7 +118,7 @@ def of_arrivals(results: Results) -> Iterator[Target]:
 def of_startup(results: Results) -> Iterator[Target]:
     """Each command beside the same in the project without the app."""
     for command, wanted in STARTUP.items():
-        yield Target.at_most(f"start-up, {command}", wanted, startup.share(results, command), times)
+        yield Target.at_most(f"startup, {command}", wanted, startup.share(results, command), times)
 
 
 def of_enqueue(results: Results) -> Iterator[Target]:
@@ -158,7 +158,7 @@ def best_of_databases(results: Results, key: str) -> float | None:
 
 
 def of_request(results: Results) -> Iterator[Target]:
-    """Processor time beside an insert by the ORM and beside Celery, and statements."""
+    """CPU time beside an insert by the ORM and beside Celery, and statements."""
     for case, wanted in REQUEST.items():
         cost = costs.beside(results, case, calls.ORM)
         yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, times)
@@ -186,7 +186,7 @@ def of_features(results: Results) -> Iterator[Target]:
 
 def of_runners(results: Results) -> Iterator[Target]:
     """A job in a runner beside one in a thread."""
-    figure = "runners, processor time for a job: more than in a thread"
+    figure = "runners, CPU time for a job: more than in a thread"
     yield Target.at_most(figure, RUNNER, runners.more(results), milliseconds)
 
 
@@ -203,7 +203,7 @@ def of_steps(results: Results) -> Iterator[Target]:
     """A step beside django-absurd's, the read of a waking, and the sleepers."""
     yield of_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
     cost = costs.beside(results, steps.PLAIN, steps.ABSURD)
-    yield Target.at_most(f"steps, {steps.PLAIN}: processor time, beside django-absurd", 1.0, cost, times)
+    yield Target.at_most(f"steps, {steps.PLAIN}: CPU time, beside django-absurd", 1.0, cost, times)
     reads = costs.typical(results, steps.LONG, "reads")
     figure = f"steps, waking a {steps.LONG}: reads of its steps, rounded"
     yield Target.at_most(figure, 1, reads and round(reads), whole)

@@ -22,7 +22,7 @@ class Run:
         self._reasons: Counter[str] = Counter()
 
     def add(self, report: pytest.TestReport, skipped_for: str | None) -> None:
-        """Count one test of `tests/conformance`, its set-up and tear-down only if they skip."""
+        """Count one test of `tests/conformance`, its setup and tear-down only if they skip."""
         told = dict(report.user_properties)
         if "guarantee" not in told:
             return

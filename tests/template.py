@@ -1,6 +1,6 @@
 """Templates: processes that have imported a project, and are forked for each management command of a test.
 
-To start one from nothing takes a second of processor time, nearly all of it for imports, and the tests start
+To start one from nothing takes a second of CPU time, nearly all of it for imports, and the tests start
 hundreds. So each environment has one process that has done this and waits, without threads and without
 connections; a fork of it runs the command. These templates are forked in turn, from a *base* that has only
 imported Django. Signals, exit codes, files and databases are those of any process. What a template cannot
@@ -58,11 +58,11 @@ MOST = 4
 class Forked:
     """A process that a template has forked, with what `subprocess.Popen` offers of it."""
 
-    #: The processor time of all that have ended. They are not our children, so `os.times()` lacks it.
+    #: The CPU time of all that have ended. They are not our children, so `os.times()` lacks it.
     processor_seconds = 0.0
 
     def __init__(self, pid: int, end: int) -> None:
-        """``end``: a descriptor on which its exit code and its processor time will come."""
+        """``end``: a descriptor on which its exit code and its CPU time will come."""
         self.pid = pid
         self.returncode: int | None = None
         self._end = end

@@ -642,7 +642,7 @@ def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> 
     measured, said, computed = shards.section(results).split("\n\n")
 
     assert "| a job: enqueuing client, µs | – | 500 | – | 700 |" in measured
-    assert "| all processor time, of one shard's | – | 1.00 × | – | 1.20 × |" in measured
+    assert "| all CPU time, of one shard's | – | 1.00 × | – | 1.20 × |" in measured
     assert "| time of the client, of one shard's | – | 1.00 × | – | 1.40 × |" in measured
     assert "| WAL, of one shard's | – | 1.00 × | – | 2.00 × |" in measured
     assert said.startswith("**Arithmetic, not measured:**")
@@ -656,7 +656,7 @@ def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> 
 def test_there_is_no_arithmetic_without_the_servers_time() -> None:
     section = shards.section([lived(shards.ONE, server=None)])
 
-    assert "| all processor time, of one shard's | – | – | – | – |" in section
+    assert "| all CPU time, of one shard's | – | – | – | – |" in section
     assert "Arithmetic" not in section
 
 
@@ -807,7 +807,7 @@ def test_each_published_measure_ends_with_what_it_means() -> None:
 
 
 def test_the_page_begins_with_jobs_one_by_one_and_start_up() -> None:
-    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Jobs one by one", "Start-up"]
+    assert list(parts(next(iter(report.PAGES)).read_text())[1])[:2] == ["Jobs one by one", "Startup"]
 
 
 BURNER = """

@@ -66,7 +66,7 @@ def request(calls: list[Call]) -> None:
 
 
 def server_seconds() -> float | None:
-    """Return the server's processor time so far, if it runs on this machine."""
+    """Return the server's CPU time so far, if it runs on this machine."""
     if cpu.SERVER not in os.environ:
         return None
     time.sleep(0.002)  # The time of a process that still runs is booked when it stops.
@@ -74,7 +74,7 @@ def server_seconds() -> float | None:
 
 
 def timed(calls: Call) -> dict[str, float | None]:
-    """Return the rate of CALLS calls, and the µs of processor time for each."""
+    """Return the rate of CALLS calls, and the µs of CPU time for each."""
     server_before = server_seconds()
     began, client_before = time.perf_counter(), time.process_time()
     calls()

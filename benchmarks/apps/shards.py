@@ -35,7 +35,7 @@ def wal() -> int:
 
 
 def timed(work: Callable[[], object], jobs: int) -> dict[str, float | None]:
-    """Return the µs of processor time and the bytes of WAL for each job."""
+    """Return the µs of CPU time and the bytes of WAL for each job."""
     wal_before, server_before, client_before = wal(), server_seconds(), time.process_time()
     work()
     client = (time.process_time() - client_before) / jobs * 1e6

@@ -6,7 +6,7 @@ One client enqueues at even distances, directly. If it falls behind it enqueues 
 so that every contestant gets the same rate.
 
 The wait is as in `--pickup`: from the return of the enqueue to the handler's first line. The jobs of the
-first second are not counted. Processor time and statements are the worker's, over all jobs; the server's time
+first second are not counted. CPU time and statements are the worker's, over all jobs; the server's time
 is left out, for it would include the client's inserts.
 """
 

@@ -5,7 +5,7 @@ enqueues directly, at random instants; a handler sleeps for 5 to 50 ms. See `ben
 
 - Costs: all contestants run side by side, each case in a database of its own, so that other load falls on all
   alike. Statements are all that the workers send in that time, polls and chores too, over all rounds.
-  Processor time is that of the workers and of the server's processes for their connections. The enqueue is in
+  CPU time is that of the workers and of the server's processes for their connections. The enqueue is in
   neither.
 - Idle: one more worker of each contestant gets no job during all of that.
 - Starts: jobs come about a second apart. The round trips are the statements that the worker sends between the
@@ -52,7 +52,7 @@ APART = (0.7, 1.3)
 METHOD = """\
 Workers have their default settings and log, and jobs come at random instants and take 5 to 50 ms.
 The contestants run side by side.
-The statements and processor time include the workers' polling and clean-ups, but not the enqueue."""
+The statements and CPU time include the workers' polling and cleanups, but not the enqueue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +317,7 @@ def statements(results: Results, name: str) -> float | None:
 
 
 def beside_rival(results: Results, name: str, per_second: int, workers: int) -> float | None:
-    """Return a contestant's processor time as a multiple of the rival's."""
+    """Return a contestant's CPU time as a multiple of the rival's."""
     return costs.beside(results, case(name, per_second, workers), case(RIVAL.name, per_second, workers))
 
 
@@ -344,7 +344,7 @@ def section(results: Results) -> str:
             shares = (times(beside_rival(results, name, per_second, workers)) for name in names)
             rows += [
                 (f"{load}: statements a job", *counts),
-                (f"… processor time, of {RIVAL.name}'s", *shares),
+                (f"… CPU time, of {RIVAL.name}'s", *shares),
             ]
     idle = (number(statements(results, f"{name}, {IDLE}"), digits=0) for name in names)
     rows.append(("an idle worker: statements a minute", *idle))

@@ -1,7 +1,7 @@
 """`--celery`: how fast Celery's empty tasks are drained on backwave://, and by Celery's own worker.
 
 Each is a drain, timed as `--drain` says, in the pool that both have by default: a process for each core, up
-to four. The brokers' processor time is not taken. `--request` has what a `delay()` costs.
+to four. The brokers' CPU time is not taken. `--request` has what a `delay()` costs.
 
 We commit a task's start before it runs, so that it starts at most once. The bare processes only commit each
 start and call Celery's tracer: they show what a commit for each task costs.

@@ -6,7 +6,7 @@ contestant's own table says that no job is unfinished. The table is asked every 
 handler has run. Brokers keep no record of what is done, so that for them the last handler's stamp is the
 end.
 
-Over the same span it takes the processor time of the workers with their children, and of all processes of
+Over the same span it takes the CPU time of the workers with their children, and of all processes of
 the database server if that runs on this machine. A broker's is not taken.
 
 A run lasts about a second, and the machine's speed changes from one second to the next. So django_backwave
@@ -51,7 +51,7 @@ class Drain:
     settled_after: float | None  # seconds from the last handler to the last record
     runs: int  # of handlers; more than jobs if some ran twice
     memory: list[float]  # peak MB of each worker with its children
-    client: float  # µs of the workers' processor time for each job
+    client: float  # µs of the workers' CPU time for each job
     server: float | None  # the same of the database server
     statements: float | None  # for each job, if they were counted
 

@@ -1,6 +1,6 @@
 """`--work`, `--features` and `--mariadb`: kinds of jobs, each beside its floor, with one worker.
 
-Each is a drain, timed as `--drain` says. Over the same span the processor time is taken of the worker and of
+Each is a drain, timed as `--drain` says. Over the same span the CPU time is taken of the worker and of
 all processes of the database server. The cases take turns, and a ratio is the median of the rounds' ratios.
 It is the floor's cost over the case's: 1 is as cheap as the floor, and more is better.
 The plain job and the default log each run next to their floor, for many more rounds than the other cases.
@@ -110,7 +110,7 @@ def attempt(site: Site, case: Case, *, counted: bool) -> dict[str, Any]:
 
 
 def share(results: Sequence[costs.Result], case: str) -> float | None:
-    """Return the processor time of a case's floor, over its own."""
+    """Return the CPU time of a case's floor, over its own."""
     floor = next((result["floor"] for result in results if result["case"] == case), None)
     return costs.beside(results, floor, case) if floor else None
 
@@ -128,5 +128,5 @@ def section(results: Sequence[costs.Result]) -> str:
         )
         for case, floor in {result["case"]: result["floor"] for result in results}.items()
     ]
-    head = ("one worker", "jobs/s", *costs.HEAD, "floor", "of its speed, by processor time", "by the clock")
+    head = ("one worker", "jobs/s", *costs.HEAD, "floor", "of its speed, by CPU time", "by the clock")
     return f"{table(head, rows)}\n\n{costs.SPREAD}" if rows else ""

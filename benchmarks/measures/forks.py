@@ -1,7 +1,7 @@
 """`--forks`: what the processes of Celery's tasks cost, in our worker and in Celery's own.
 
 Both load the same small Django project and have four slots. With `worker_max_tasks_per_child=1`, empty tasks
-are drained as `--drain` says, so each pays for a new process. The processor time is that of the worker with
+are drained as `--drain` says, so each pays for a new process. The CPU time is that of the worker with
 its children and of our database server; a broker's is not taken.
 
 The memory is taken in runs without that setting, with four slots and with one, after the tasks have run. It
@@ -69,7 +69,7 @@ def proportional_size(pid: int) -> float:
 
 
 def time_beside(results: Sequence[costs.Result], case: str) -> float | None:
-    """Return our processor time for a task as a multiple of a case's."""
+    """Return our CPU time for a task as a multiple of a case's."""
     return costs.beside(results, celery.OURS, case, _processor)
 
 

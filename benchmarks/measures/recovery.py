@@ -40,7 +40,7 @@ def killed(site: Site, lease: float) -> dict[str, Any]:
         place.client("sleepers", jobs, 600.0)
         expect(wait_for(lambda: runs(place, 1) == jobs, START, running), "the jobs to start", running.tail())
         place.start(running, "survivor", "--lease", str(lease))
-        # As soon as the other one has come to its first claim; a start-up is not what is measured.
+        # As soon as the other one has come to its first claim; a startup is not what is measured.
         time.sleep(lease)
         at = time.monotonic()
         running.kill(victim)

@@ -55,4 +55,4 @@ def section(results: Sequence[costs.Result]) -> str:
         )
         for case in dict.fromkeys(result["case"] for result in results)
     ]
-    return table(("one enqueue", "calls/s", *costs.HEAD, "processor time, in ORM inserts"), rows)
+    return table(("one enqueue", "calls/s", *costs.HEAD, "CPU time, in ORM inserts"), rows)

@@ -1,6 +1,6 @@
 """`--runners`: what `process=True` costs: for each job, and for each runner.
 
-Empty jobs are drained in threads and in runners, as `--features` does it. The client's processor time is that
+Empty jobs are drained in threads and in runners, as `--features` does it. The client's CPU time is that
 of the worker and its runners together. The gate opens when each slot has its runner, so no start is in it.
 
 For the start, a worker runs one such job, alone on the machine, and its log tells the runner's time and size.
@@ -47,7 +47,7 @@ def start(site: Site) -> dict[str, Any]:
 
 
 def more(results: Sequence[costs.Result]) -> float | None:
-    """Return the milliseconds of processor time that a job takes more in a runner than in a thread."""
+    """Return the milliseconds of CPU time that a job takes more in a runner than in a thread."""
     runner, thread = (costs.typical(results, case, "client") for case in (RUNNER, THREAD))
     return None if runner is None or thread is None else (runner - thread) / 1000
 

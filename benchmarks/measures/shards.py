@@ -155,7 +155,7 @@ def pss(pid: int) -> float:
 
 
 def processor(result: costs.Result) -> float | None:
-    """Return the processor time of client, workers and server together; None unless all are known."""
+    """Return the CPU time of client, workers and server together; None unless all are known."""
     others = costs.processor(result)
     return None if others is None else others + result["workers"]
 
@@ -211,7 +211,7 @@ def section(results: Sequence[costs.Result]) -> str:
         row("a job: server, µs", "server"),
         row("a job: WAL, bytes", "wal"),
         row("a job: rows written", "rows", 2),
-        ratios("all processor time", processor),
+        ratios("all CPU time", processor),
         *(ratios(f"time of the {k}", lambda one, k=k: one.get(k)) for k in ("client", "workers", "server")),
         ratios("WAL", lambda one: one.get("wal")),
         row("a shard: connections", "connections", 1),

@@ -2,7 +2,7 @@
 
 The project is what `django-admin startproject` makes, with the admin and SQLite, and has one empty
 `TestCase`. SQLite has the options that we ask for, and a second settings module adds the app and its
-backend. Each command runs with both in turn, in a new process, and its processor time is that of the whole
+backend. Each command runs with both in turn, in a new process, and its CPU time is that of the whole
 process, with Python's start. A first round is not counted: it writes the .pyc files, into a folder of the
 run's own.
 """
@@ -55,7 +55,7 @@ class Empty(TestCase):
 
 METHOD = """\
 The project is that of `startproject`, with the admin and SQLite.
-Each figure is the processor time of a whole process, with warm `.pyc` files."""
+Each figure is the CPU time of a whole process, with warm `.pyc` files."""
 
 
 def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
@@ -71,7 +71,7 @@ def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
                     results += [{**result, "round": turn} for result in found]
                     say(f"  round {turn + 1}: {SETUP}: {times(share(results[-len(found) :], SETUP))}")
         except Exception as error:
-            site.note(f"start-up failed: {briefly(error)}")
+            site.note(f"startup failed: {briefly(error)}")
     return results
 
 
@@ -100,7 +100,7 @@ def run(folder: Path, command: str, side: str) -> dict[str, Any]:
 
 
 def of_ended_children() -> float:
-    """Return the processor time of our children that have ended, more exactly than /proc has it."""
+    """Return the CPU time of our children that have ended, more exactly than /proc has it."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 

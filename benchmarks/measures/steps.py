@@ -165,7 +165,7 @@ def section(results: Sequence[costs.Result]) -> str:
     ]
     return "\n\n".join(
         [
-            table(("one handler", "in a second", *costs.HEAD, "of django-absurd's processor time"), steps),
+            table(("one handler", "in a second", *costs.HEAD, "of django-absurd's CPU time"), steps),
             table(("waking", "in a second", *costs.HEAD, "reads of its steps"), wakings),
             table(("idle worker", "client, of a core", "server, of a core", "leases"), idling),
         ]

@@ -133,7 +133,7 @@ def _take_turn(
 ) -> dict[str, Exception] | None:
     """Fill ``rows`` by alias, and return the errors of the other databases; None if another has the turn.
 
-    This thread's connections get time-outs.
+    This thread's connections get timeouts.
     """
     errors: dict[str, Exception] = {}
     for using in watched():

@@ -242,7 +242,7 @@ WORDINGS = {
     "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
     "no-progress": Wording(
         _(
-            "The job %(job)s (%(name)s) has no time-out, and has run on %(worker)s for %(time)s without "
+            "The job %(job)s (%(name)s) has no timeout, and has run on %(worker)s for %(time)s without "
             "progress."
         ),
         _(

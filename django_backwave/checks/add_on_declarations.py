@@ -27,5 +27,5 @@ def may_have_schedules() -> bool:
 
 
 def modules_of_schedules() -> dict[str, str]:
-    """Return the module of each schedule by name, except for those that Django's start-up declares."""
+    """Return the module of each schedule by name, except for those that Django's startup declares."""
     return import_module(_SCHEDULES).declaring_modules() if may_have_schedules() else {}

@@ -15,7 +15,7 @@ from django_backwave.client import discovery
 
 
 def check_celery(**_: Any) -> list[CheckMessage]:
-    """Report a set-up that can't work as errors, and work that would silently go wrong as warnings."""
+    """Report a setup that can't work as errors, and work that would silently go wrong as warnings."""
     if not conf.has_celery():
         return list(_half_set_up())
     if getattr(settings, "ROOT_URLCONF", None):

@@ -10,13 +10,13 @@ from django_backwave.exceptions import InvalidJob
 
 
 class Step(str):
-    """Declares a step with a time-out or attempts of its own. It equals its word.
+    """Declares a step with a timeout or attempts of its own. It equals its word.
 
     If the last attempt of such a step times out or crashes, the handler gets StepFailed.
 
     Args:
         word: The step's name, without a suffix.
-        timeout: Seconds or a timedelta for which its function may run, within the job's own time-out.
+        timeout: Seconds or a timedelta for which its function may run, within the job's own timeout.
         max_attempts: How many failures make it fail for good. Default: the job's.
 
     Example:

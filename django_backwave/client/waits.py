@@ -119,7 +119,7 @@ class _Wait:
             )
         if self._timeout is None and (name := mistakes.running.get()):
             text = (
-                f"The handler of {name} waits for another job, without a time-out. If all slots do that, "
+                f"The handler of {name} waits for another job, without a timeout. If all slots do that, "
                 "none is left for those jobs, and the worker hangs. Use after=, or wait(timeout=...)."
             )
             mistakes.warn("waiting_handler", name, text)

@@ -1,7 +1,7 @@
 """Carries a Sentry trace from the enqueue into the handler, and reports each job that is given up.
 
 It works with 2.x and 3.x of the SDK. The event is made after the write and not in the hook, which can't know
-whether a failure is the last one, and doesn't see an ignored time-out or a crash. Only a runner makes
+whether a failure is the last one, and doesn't see an ignored timeout or a crash. Only a runner makes
 its event before the write, because the exception can't leave its process. So an event is lost if the worker
 is killed right after the write.
 
@@ -77,7 +77,7 @@ def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
         # A fork, because the current scope forgets the span at its end.
         context._notes.scopes = scope, _sdk.Scope.get_current_scope().fork()
 
-    keep_scopes()  # already now, because a handler that ignores its time-out never gets to the end
+    keep_scopes()  # already now, because a handler that ignores its timeout never gets to the end
     stack.callback(keep_scopes)
     return mark
 

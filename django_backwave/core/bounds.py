@@ -30,7 +30,7 @@ LAST_COUNT = 2**63 - 1
 #: The largest number that the column of failures holds.
 MOST_FAILURES = 2**31 - 1
 
-#: Seconds of a lease, of a time-out, until a job expires, and for which its key is taken.
+#: Seconds of a lease, of a timeout, until a job expires, and for which its key is taken.
 SHORTEST, LONGEST = 1, 10**9
 
 #: Seconds by which the database's clock may go back and only cause a wait of that length.

@@ -132,7 +132,7 @@ class ClaimAnswered:
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """A handler that has a time-out has begun; it may run for this many seconds from now."""
+    """A handler that has a timeout has begun; it may run for this many seconds from now."""
 
     now: float
     key: AttemptKey
@@ -192,7 +192,7 @@ class Recounted:
 
 @dataclass(frozen=True, slots=True)
 class Retimed:
-    """A step with a time-out has begun or ended, and so its handler may now run until ``ends_at``."""
+    """A step with a timeout has begun or ended, and so its handler may now run until ``ends_at``."""
 
     now: float
     key: AttemptKey
@@ -259,7 +259,7 @@ class Unable:
 class StopRequested:
     """The worker should stop: claim nothing more, wait, hand back.
 
-    ``patient``: wait for the jobs that it holds without the shutdown time-out, as at ``max_jobs``.
+    ``patient``: wait for the jobs that it holds without the shutdown timeout, as at ``max_jobs``.
     """
 
     now: float
@@ -365,7 +365,7 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Overdue:
-    """Record that this report was made for a handler that did not stop at its time-out.
+    """Record that this report was made for a handler that did not stop at its timeout.
 
     Its code still runs and keeps its slot; whatever it reports itself will be dropped.
     """

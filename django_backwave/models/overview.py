@@ -1,4 +1,4 @@
-"""The overview's entry in the admin's side bar, which lists nothing but models."""
+"""The overview's entry in the admin's sidebar, which lists nothing but models."""
 
 from django.utils.translation import gettext_lazy as _
 

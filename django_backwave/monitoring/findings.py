@@ -369,7 +369,7 @@ def silent(figures: Figures) -> Iterator[Concern]:
 
 
 def no_progress(figures: Figures) -> Iterator[Concern]:
-    """The running job of each queue and name that has shown no progress for longest, without a time-out."""
+    """The running job of each queue and name that has shown no progress for longest, without a timeout."""
     longest: dict[tuple[str, str], Concern] = {}
     for job, said in wait_verdicts.no_progress(figures.leases, figures.at):
         found = _of(said, said.values["seconds"], "lease", example=_the(job.pk), blocker=str(job.pk))

@@ -72,7 +72,7 @@ def tone(word: str) -> str:
 
 
 def concerns(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
-    """Yield all that needs attention. After a time-out it yields what was found before."""
+    """Yield all that needs attention. After a timeout it yields what was found before."""
     groups, found = list[Concern](), list[Concern]()
     with guard("given-up"):
         groups.extend(_given_up(figures))

@@ -89,7 +89,7 @@ USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 CAN_BATCH: bool = True
 
 
-#: Seconds of processor time between two calls by ``interrupting``.
+#: Seconds of CPU time between two calls by ``interrupting``.
 INTERRUPT_EVERY = 0.25
 
 _ENVIRONMENT = Path("/proc/self/environ")
@@ -363,7 +363,7 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
     timer.daemon = True
     before = {number: signal.signal(number, interrupt) for number in (signal.SIGUSR1, signal.SIGVTALRM)}
     # The timer's thread can't run while the block keeps the interpreter lock, as in a regular expression.
-    # Such code uses the processor, so a timer of processor time calls too.
+    # Such code uses the processor, so a timer of CPU time calls too.
     profiler = signal.setitimer(signal.ITIMER_VIRTUAL, INTERRUPT_EVERY, INTERRUPT_EVERY)
     timer.start()
     try:

@@ -71,7 +71,7 @@ class Attempt(Execution):
         return super().now() if clock.current() is None else store_clock.read(self.using)
 
     def time_step(self, seconds: float | None) -> None:
-        """Count a step's time-out by the virtual clock."""
+        """Count a step's timeout by the virtual clock."""
         if not self.switch.was_requested(StopReason.TIMEOUT):
             now = (self.started_at or 0.0) + self._ran_for()
             self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)

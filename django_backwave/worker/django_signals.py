@@ -147,7 +147,7 @@ class Signaller:
         # For an atomic job, use the report that its own transaction wrote.
         written = report if execution.recorded is None else execution.recorded
         failed = state not in (JobState.SUCCEEDED, JobState.CANCELLED)
-        # Now, if it has never begun, or its code runs on after its time-out.
+        # Now, if it has never begun, or its code runs on after its timeout.
         ended_at = clock.monotonic() if execution.ended_at is None else execution.ended_at
         result = results.of_end(
             job,

@@ -51,7 +51,7 @@ from django_backwave.worker.watched import Watched
 #: longest wait for a scan at the usual ``POLL``, so that an idle poller wakes only once for each.
 LONGEST_WAIT = 1.25
 
-#: A shorter rest, in seconds, saves no wake-up.
+#: A shorter rest, in seconds, saves no wakeup.
 SHORTEST_REST = 0.002
 
 

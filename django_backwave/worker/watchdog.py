@@ -27,10 +27,10 @@ MISSED_ROUNDS = 3
 #: Seconds between two checks of the memory in use.
 CHECK_MEMORY_EVERY = 1.0
 
-#: Seconds beyond its time-out for which an atomic handler may block all other writers on SQLite.
+#: Seconds beyond its timeout for which an atomic handler may block all other writers on SQLite.
 HELD_FOR = 15.0
 
-#: Seconds beyond two statement time-outs after which a thread's connection counts as silent.
+#: Seconds beyond two statement timeouts after which a thread's connection counts as silent.
 SILENCE = 10.0
 
 
@@ -80,7 +80,7 @@ class Watchdog:
             if execution.switch.safe and over >= HELD_FOR:
                 logger.critical(
                     "action=database_held worker=%s job=%s name=%s: this atomic handler ignored its "
-                    "time-out and blocks all writers; the worker is exiting to free the database",
+                    "timeout and blocks all writers; the worker is exiting to free the database",
                     self._runtime.name,
                     execution.job.job_id,
                     execution.job.name,

@@ -104,7 +104,7 @@ def tell_customer(context: JobContext, order: Order) -> str:
     takes_context=True,
 )
 def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = False) -> str:
-    """Write an invoice in a child process, which the worker kills if it ignores its time-out.
+    """Write an invoice in a child process, which the worker kills if it ignores its timeout.
 
     ``order`` is read again for each attempt, and ``due`` arrives as a date. With ``hangs`` the first attempt
     gets stuck in a regular expression, where no thread could be stopped.

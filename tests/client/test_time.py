@@ -1,4 +1,4 @@
-"""Time-outs, expiry and asked-for retries as users write them, and what is refused."""
+"""Timeouts, expiry and asked-for retries as users write them, and what is refused."""
 
 from __future__ import annotations
 

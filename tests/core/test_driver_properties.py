@@ -1,6 +1,6 @@
 """The driver against a world that answers in any order, late, or not at all: what holds always.
 
-The world moves its clock as the worker does, from one wake-up that the driver asked for to the next, and
+The world moves its clock as the worker does, from one wakeup that the driver asked for to the next, and
 runs jobs as the worker's slots do: as many at once as there are slots, and the others in the order in which
 they were started.
 """
@@ -584,7 +584,7 @@ class World(RuleBasedStateMachine):
 
     @property
     def untimed(self) -> set[AttemptKey]:
-        """What may yet begin with a time-out."""
+        """What may yet begin with a timeout."""
         return self.running.keys() - self.time_outs.keys() - self.completed
 
     @property
@@ -602,7 +602,7 @@ class World(RuleBasedStateMachine):
             assert self.now <= self.stopped_at + latest + GRAIN
 
     def check_promptness(self) -> None:
-        """No time-out is told late; nothing waits longer than it may while the database is well."""
+        """No timeout is told late; nothing waits longer than it may while the database is well."""
         if not self.exited:
             untold = self.running.keys() - self.timed_out.keys() - self.told_to_stop
             assert not [key for key in untold if self.time_outs.get(key, self.now) < self.now - GRAIN]

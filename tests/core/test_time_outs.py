@@ -1,4 +1,4 @@
-"""Time-outs by example, without a database: what the driver tells, reports and gives up, and when."""
+"""Timeouts by example, without a database: what the driver tells, reports and gives up, and when."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TIMEOUT = 30.0
 
 
 def begun(bench, count=1, timeout=TIMEOUT, **changes):
-    """Start jobs whose handlers have begun, with a time-out."""
+    """Start jobs whose handlers have begun, with a timeout."""
     jobs = bench.running(count, **changes)
     for job in jobs:
         assert of_kind(bench.feed(Began(bench.now, job.key, timeout)), StopHandler) == []

@@ -1,4 +1,4 @@
-"""Loaded by a worker: at its end it says which share of its processor time went into the tally."""
+"""Loaded by a worker: at its end it says which share of its CPU time went into the tally."""
 
 import atexit
 import logging

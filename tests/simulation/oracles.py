@@ -119,9 +119,7 @@ class Oracles:
             by_me = end is not None and end[1] == call.owner.name and end[0] in REPORTS
             if verdict in (Verdict.APPLIED, Verdict.CANCELLED, Verdict.LANDED) and not by_me:
                 self.says("verdict", f"{_name(key)} is {verdict.value}, but was ended by {end}")
-            settled = (
-                by_me and end is not None and end[0] in SETTLES
-            )  # a time-out may lose to its own success
+            settled = by_me and end is not None and end[0] in SETTLES  # a timeout may lose to its own success
             if verdict is Verdict.STALE and settled and report.started_after is not None:
                 self.says("verdict", f"{_name(key)} is stale, but its report was applied")
             if verdict is Verdict.STALE and job in call.ended and key.job_id not in written:

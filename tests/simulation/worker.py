@@ -317,7 +317,7 @@ class Process:
         if (slow := self.world.faults.happens("slow", *place)) is not None:
             seconds += slow.between(2.0, 9.0)
         if spec.job.timeout_seconds is not None and self.world.faults.happens("deaf", *place) is not None:
-            seconds += 8.0  # it is told of its time-out, and does not stop in the time that it has for that
+            seconds += 8.0  # it is told of its timeout, and does not stop in the time that it has for that
         if (collision := self.world.faults.happens("collision", *place)) is not None:
             self.world.collide(spec, seconds, collision)
         if (poison := self.world.faults.happens("poison", spec.number)) is not None:

@@ -208,7 +208,7 @@ async def fail_in_the_clean_up() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            raise ValueError("the clean-up failed")
+            raise ValueError("the cleanup failed")
 
     async with asyncio.TaskGroup() as group:
         group.create_task(child())

@@ -9,7 +9,7 @@ BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from U
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
 BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON; `cursor_factory` is a dotted path
 BACKWAVE_TEST_BEAT_EVERY   the most seconds between two heartbeats
-BACKWAVE_TEST_STOP_GRACE   seconds that handlers have after the shutdown's time-out
+BACKWAVE_TEST_STOP_GRACE   seconds that handlers have after the shutdown's timeout
 BACKWAVE_TEST_REAL_GRACES  `yes` for the real times at the end of a stop, which a busy machine may miss
 """
 

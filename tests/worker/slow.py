@@ -1,4 +1,4 @@
-"""Handlers of the time-out tests. The folders that they wait and write in are arguments."""
+"""Handlers of the timeout tests. The folders that they wait and write in are arguments."""
 
 from __future__ import annotations
 

@@ -462,7 +462,7 @@ def assert_a_transaction_is_noticed_and_goes_on():
 
 
 def test_a_connection_may_be_made_ours_again_and_again():
-    """A supervisor does so at each end of a child; PostgreSQL refuses start-up parameters of 10,000 bytes."""
+    """A supervisor does so at each end of a child; PostgreSQL refuses startup parameters of 10,000 bytes."""
     with second_connection() as alias:
         before = connections[alias].settings_dict
         own_connection(alias, lease=10.0)

@@ -1,4 +1,4 @@
-"""A worker behind a pooler: it does without start-up parameters, whatever the refusal says."""
+"""A worker behind a pooler: it does without startup parameters, whatever the refusal says."""
 
 from __future__ import annotations
 

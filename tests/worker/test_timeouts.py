@@ -1,4 +1,4 @@
-"""Time-outs, expiry and asked-for retries in real workers."""
+"""Timeouts, expiry and asked-for retries in real workers."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def test_an_atomic_job_that_does_not_stop_commits_nothing(tmp_path):
 
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_job_that_has_the_database_to_itself_may_succeed_late(tmp_path):
-    """G7: nobody can write its time-out meanwhile, so what it commits stands."""
+    """G7: nobody can write its timeout meanwhile, so what it commits stands."""
     with worker("--concurrency", "4") as process:
         held = holding(tmp_path / "job", "write_and_ignore", timeout_seconds=0.3)
         process.wait_for("action=handler_overdue")

@@ -1,6 +1,6 @@
 """Loaded by a worker beside its handlers: it waits for longer than any test does.
 
-It waits for its own statements, and for a handler that was told of its time-out.
+It waits for its own statements, and for a handler that was told of its timeout.
 """
 
 from django_backwave.core.driver import held_attempts

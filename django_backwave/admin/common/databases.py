@@ -105,7 +105,7 @@ def has_page(alias: str, model: str) -> bool:
 
 
 def _list_in(site: str, model: str) -> str:
-    if model == "overview":  # a site need not have the side bar's entry
+    if model == "overview":  # a site need not have the sidebar's entry
         return reverse("admin:app_list", args=["django_backwave"], current_app=site)
     return address(f"{model}_changelist", site=site)
 

@@ -157,7 +157,7 @@ def _facts(job: Job, now: datetime) -> Facts:
         facts.append((_("Backoff"), display.backoff(job)))
     facts.append((_("Lease"), _("worker's default") if lease is None else duration(lease)))
     if timeout is not None or not is_celery:
-        facts.append((_("Time-out"), _("none") if timeout is None else duration(timeout)))
+        facts.append((_("Timeout"), _("none") if timeout is None else duration(timeout)))
     return facts
 
 

@@ -1,4 +1,4 @@
-"""Puts the overview together, the most urgent part first: a time-out leaves out only what follows it."""
+"""Puts the overview together, the most urgent part first: a timeout leaves out only what follows it."""
 
 from collections import Counter
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Puts the overview into the admin's side bar."""
+"""Puts the overview into the admin's sidebar."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -28,7 +28,7 @@ class OverviewAdmin(ReadOnlyAdmin):
     """Leads to the app's own page, which shows the overview."""
 
     def get_urls(self) -> list[Any]:
-        """Return only the address that the side bar links to: there are no rows to show."""
+        """Return only the address that the sidebar links to: there are no rows to show."""
         view = self.admin_site.admin_view(self.changelist_view)
         return [path("", view, name="django_backwave_overview_changelist")]
 

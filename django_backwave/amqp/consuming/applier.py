@@ -133,7 +133,7 @@ class Applier[Delivery: Delivered]:
         )
 
     def overdue(self, grace: float) -> Callable[[], object] | None:
-        """If the handler still runs ``grace`` seconds after its time-out, return what hands its message over.
+        """If the handler still runs ``grace`` seconds after its timeout, return what hands its message over.
 
         Other threads call this method and what it returns. Should the handler return and commit after all,
         the job finds a copy.

@@ -1,6 +1,6 @@
 """Runs a Celery project unchanged: the jobs' table is its broker, and ``backwave_worker`` its worker.
 
-- Set-up: ``project.py`` finds the app, ``discovery.py`` and ``definitions.py`` give each task its job, and
+- Setup: ``project.py`` finds the app, ``discovery.py`` and ``definitions.py`` give each task its job, and
   ``beat.py`` makes schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
 - Sending: ``transport.py`` hands one of the ``messages.py`` to ``sending.py``, over a ``connection.py``.
 - Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``start_marks.py``, and calls

@@ -102,7 +102,7 @@ def without_receivers() -> Iterator[None]:
 
 
 def try_set_up(app: Any) -> None:
-    """Raise if a name for a worker's set-up has changed. What would change the process is not called."""
+    """Raise if a name for a worker's setup has changed. What would change the process is not called."""
     signature(trace.setup_worker_optimizations).bind(app, "hostname")
     signature(_state._set_task_join_will_block).bind(True)
     signature(DjangoWorkerFixup.validate_models).bind(DjangoFixup.worker_fixup)

@@ -180,7 +180,7 @@ class _Attempt:
     # An earlier attempt that was cut off.
 
     def _is_lost(self, past: Past) -> bool:
-        """Whether the task must not start again. Tells Celery of a time-out, and of too many losses."""
+        """Whether the task must not start again. Tells Celery of a timeout, and of too many losses."""
         if past.timed_out:
             error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
             with _reporting():

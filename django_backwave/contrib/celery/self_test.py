@@ -128,7 +128,7 @@ def _run_once() -> None:
     logging.disable()
     try:
         with private_api.without_receivers():
-            part = "set-up of a worker"
+            part = "setup of a worker"
             # Nothing of the project's: not its settings, its loader or Django's fixup.
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False

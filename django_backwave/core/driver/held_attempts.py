@@ -1,4 +1,4 @@
-"""The attempts that a worker holds, with the ends of their leases and time-outs."""
+"""The attempts that a worker holds, with the ends of their leases and timeouts."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from django_backwave.core.outcome import timed_out
 from django_backwave.core.protocol import Command, Overdue, Report, StopHandler, StopReason
 from django_backwave.core.work import AttemptKey, Claimed
 
-#: Seconds that a handler gets to stop after its time-out, before it is reported as timed out anyway.
+#: Seconds that a handler gets to stop after its timeout, before it is reported as timed out anyway.
 TIMEOUT_GRACE = 5.0
 
 NEVER = float("inf")
@@ -28,7 +28,7 @@ class Held:
     stopped_for_lease: bool = False
     timeout: float = 0.0
     began_at: float = 0.0
-    alarm_at: float = NEVER  # the end of its time-out, and after that the end of TIMEOUT_GRACE
+    alarm_at: float = NEVER  # the end of its timeout, and after that the end of TIMEOUT_GRACE
     stopped_for_time_out: bool = False
     failed_alone_at: float = NEVER  # when its report first failed in a settle of its own
     blamed_at: float = NEVER  # when it first failed again although another report had been written since
@@ -41,7 +41,7 @@ class Holding:
     ``running``: its handler's code may run, or it waits for a slot. ``buffered``: its report waits to be
     written. ``settling``: its report is being written. Beside these, ``trailing`` are attempts whose outcome
     is decided while their code still runs, and ``overdue`` those among them that did not stop at their
-    time-out.
+    timeout.
     """
 
     def __init__(self, stack_of: Callable[[AttemptKey], str] | None = None) -> None:
@@ -146,10 +146,10 @@ class Holding:
     def _counts_on_lease(held: Held) -> bool:
         return not (held.lost or held.stopped_for_lease)
 
-    # Time-outs.
+    # Timeouts.
 
     def began(self, key: AttemptKey, timeout: float, now: float) -> None:
-        """Set the alarm of a handler that has a time-out, in seconds."""
+        """Set the alarm of a handler that has a timeout, in seconds."""
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
@@ -165,7 +165,7 @@ class Holding:
             held.job = held.job._replace(failures=failures, max_attempts=max_attempts)
 
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
-        """Ask handlers to stop at their time-out; report those still running after ``TIMEOUT_GRACE``.
+        """Ask handlers to stop at their timeout; report those still running after ``TIMEOUT_GRACE``.
 
         ``stopping``: the shutdown has asked all handlers to stop. That is no failure, so no further handler
         times out (G11).
@@ -182,7 +182,7 @@ class Holding:
         return commands
 
     def next_alarm(self, *, stopping: bool) -> float:
-        """Return when there is something to do about a time-out."""
+        """Return when there is something to do about a timeout."""
         return min((held.alarm_at for held in self._alarmed(stopping=stopping)), default=NEVER)
 
     def _alarmed(self, *, stopping: bool) -> Iterator[Held]:

@@ -28,7 +28,7 @@ class Permits:
 
     def give(self, count: int) -> None:
         """Let the runner start so many followers. Call it before their batch is sent."""
-        _read(self._ours.fileno(), _ALL)  # drop the wake-up that ended the last batch
+        _read(self._ours.fileno(), _ALL)  # drop the wakeup that ended the last batch
         self._ours.send(bytes(count))
 
     def take_back(self) -> int:

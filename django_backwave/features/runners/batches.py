@@ -1,4 +1,4 @@
-"""Hands a runner several quick jobs at once, which saves both sides a wake-up for each.
+"""Hands a runner several quick jobs at once, which saves both sides a wakeup for each.
 
 A *batch* is a slot's attempt and its *followers*: prefetched attempts that the slot has reserved. The runner
 starts a follower only with one of the ``permits``. The slot's thread sleeps until the runner takes no more,

@@ -109,7 +109,7 @@ class InsideExecution(Execution):
         self._send(messages.Recounted(failures, max_attempts))
 
     def time_step(self, seconds: float | None) -> None:
-        """Have the worker watch a step's time-out."""
+        """Have the worker watch a step's timeout."""
         super().time_step(seconds)
         self._send(messages.Retimed(seconds))
 

@@ -83,7 +83,7 @@ class Recounted:
 
 @dataclass(frozen=True, slots=True)
 class Retimed:
-    """A step with this time-out has begun; None: it has ended."""
+    """A step with this timeout has begun; None: it has ended."""
 
     seconds: float | None
 

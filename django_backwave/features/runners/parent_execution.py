@@ -319,7 +319,7 @@ class WatchingExecution(Execution):
         """Bring both switches up to date, and return the reason to stop."""
         if self.landed:  # repeated at each look, because a heartbeat takes the finished job for a lost one
             self.switch.complete()
-            # The driver's time-out ends with the success, but this handler would keep its slot for ever.
+            # The driver's timeout ends with the success, but this handler would keep its slot for ever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
                 self.switch.request_stop(StopReason.TIMEOUT)
         self.switch.safe = runner.page.safe

@@ -68,5 +68,5 @@ class Builds:
         where = "".join(traceback.format_stack(frame, limit=10)) if frame else ""
         return KeyOrHookHangs(
             f"The key function or an ON_ENQUEUE hook of {build.job_name} has not returned for "
-            f"{seconds:.0f} s. Give its calls a time-out. It is at:\n{where}"
+            f"{seconds:.0f} s. Give its calls a timeout. It is at:\n{where}"
         )

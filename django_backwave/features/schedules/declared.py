@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Origin(NamedTuple):
-    """The module that declares a schedule. ``run`` tells one import or start-up from the next."""
+    """The module that declares a schedule. ``run`` tells one import or startup from the next."""
 
     module: str
     run: object
@@ -147,7 +147,7 @@ def shard_of(name: object) -> str | None:
 
 
 def declaring_modules() -> dict[str, str]:
-    """Return the module of each schedule by name, except for those that Django's start-up declares."""
+    """Return the module of each schedule by name, except for those that Django's startup declares."""
     return {made.name: origin.module for made, origin in _declared.values() if not origin.at_startup}
 
 

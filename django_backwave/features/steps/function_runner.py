@@ -69,7 +69,7 @@ class Functions:
         self.follows_failure = False  # the handler has met a failure, and no step has run since
 
     def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
-        """Run a step's function within the step's own time-out and attempts, if it has any."""
+        """Run a step's function within the step's own timeout and attempts, if it has any."""
         attempt, marks, own = self._attempt, self._marks, self.options.get(word_of(step.name))
         most = attempt.job.max_attempts
         if own is not None and not step.detail.get("after_error"):

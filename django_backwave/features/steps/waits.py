@@ -1,7 +1,7 @@
 """The steps that wait: for a time, or for an event.
 
-An event that is committed after the deadline is still received, unless the time-out is recorded by then.
-Rescheduling the job can move the end of a sleep either way, but can only delay the time-out of a receive.
+An event that is committed after the deadline is still received, unless the timeout is recorded by then.
+Rescheduling the job can move the end of a sleep either way, but can only delay the timeout of a receive.
 """
 
 from typing import Any, NoReturn
@@ -32,7 +32,7 @@ def sleep(course: Course, length: Any, step: StepRecord) -> StepRecord:
 
 @session_changes.ours()
 def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
-    """Record the oldest of these events or the time-out, or else end the attempt until one has come."""
+    """Record the oldest of these events or the timeout, or else end the attempt until one has come."""
     step, left = _timed(course, step, timeout)  # first, so that an event that has come in time is seen
     step = step.noting(events=words, words=list(course.task.steps))
     job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()

@@ -69,7 +69,7 @@ class Command(AnsweringCommand, ShardedCommand):
             "--max-running",
             type=seconds(0),
             metavar="S",
-            help="Warn if a job has run for longer without a time-out or progress. "
+            help="Warn if a job has run for longer without a timeout or progress. "
             "Default: as THRESHOLDS says.",
         )
         add(

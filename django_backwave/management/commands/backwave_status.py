@@ -74,7 +74,7 @@ class Command(AnsweringCommand, ShardedCommand):
             "--max-running",
             type=seconds(0),
             metavar="S",
-            help="Exit with 1 if a job has run for longer without a time-out or progress.",
+            help="Exit with 1 if a job has run for longer without a timeout or progress.",
         )
         add(
             "--require-served",

@@ -33,7 +33,7 @@ class Limits:
     dead: int = 0  # of each queue
     due_age: float | None = None  # this and the next two: None for the setting THRESHOLDS
     pause_age: float | None = None
-    running: float | None = None  # without a time-out or progress
+    running: float | None = None  # without a timeout or progress
     silent_age: float = 3600.0  # a worker that died longer ago is not reported
     transaction_age: float = 600.0
     history_length: int = 1_000_000  # InnoDB's undo records

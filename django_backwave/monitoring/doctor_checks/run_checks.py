@@ -24,7 +24,7 @@ from django_backwave.monitoring.doctor_checks.results import Limits, Result, Sev
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
 
-#: SQLite has no time-out for statements, so this many steps of its virtual machine count as one second.
+#: SQLite has no timeout for statements, so this many steps of its virtual machine count as one second.
 STEPS = 20_000_000
 
 
@@ -81,7 +81,7 @@ def groups(
 
 
 def answers(group: Group, limits: Limits, using: str) -> Iterator[Result]:
-    """Yield a result for each check of a group. Each statement has a time-out."""
+    """Yield a result for each check of a group. Each statement has a timeout."""
     try:
         with _bounded(using, limits.timeout):
             found = {result.check: result for result in group.run()}
@@ -127,9 +127,9 @@ def _failed(check: str, error: DatabaseError) -> Result:
 
 @contextmanager
 def _bounded(using: str, seconds: float) -> Iterator[None]:
-    """Give each statement a time-out, and refuse to write where the database can.
+    """Give each statement a timeout, and refuse to write where the database can.
 
-    Inside a transaction of the caller's, this sets nothing, and the caller's own time-outs apply.
+    Inside a transaction of the caller's, this sets nothing, and the caller's own timeouts apply.
     """
     connection: Any = connections[using]
     connection.ensure_connection()

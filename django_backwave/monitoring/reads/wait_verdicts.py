@@ -71,7 +71,7 @@ def slots_busy(
 
 
 def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
-    """Say of the running jobs that no time-out will end for how long each has shown no progress."""
+    """Say of the running jobs that no timeout will end for how long each has shown no progress."""
     rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
     rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress")
     unlimited = [

@@ -83,7 +83,7 @@ _NOTHING_HOLDS_IT = {"any-moment", "not-known"}
 
 
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
-    """Return at least one reason. After a time-out the answer has those that were found before it."""
+    """Return at least one reason. After a timeout the answer has those that were found before it."""
     at, job = clock.read(using, now), None
     with collecting(using) as found:
         rows = Job.objects.using(using).filter(pk=job_id)

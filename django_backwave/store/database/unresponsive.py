@@ -1,6 +1,6 @@
 """Keeps a shard that doesn't answer from holding up a page, a command, or another shard's worker.
 
-A statement's time-out is the server's work, so it doesn't help if the server is frozen or cut off.
+A statement's timeout is the server's work, so it doesn't help if the server is frozen or cut off.
 Only the first answer is waited for in this way. After it, only the project's own ``OPTIONS`` limit a wait.
 """
 
@@ -66,7 +66,7 @@ class _Probe:
                 cursor.execute("SELECT 1")
             self._answered_at = _now()
         except Exception:
-            if _now() - began < BRIEFLY:  # a later one is the driver's own time-out
+            if _now() - began < BRIEFLY:  # a later one is the driver's own timeout
                 self._answered_at = _now()
         finally:
             with contextlib.suppress(Exception):

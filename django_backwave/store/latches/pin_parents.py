@@ -2,7 +2,7 @@
 
 The pruner can't read that child's latches, and a running parent must not be locked against its worker.
 PostgreSQL has a lock that stops only a delete. On MySQL a locking read meets rows that are not committed yet.
-SQLite has one writer at a time. The pruner gets a lock time-out, and leaves the job for later.
+SQLite has one writer at a time. The pruner gets a lock timeout, and leaves the job for later.
 """
 
 from collections.abc import Collection, Mapping
@@ -64,7 +64,7 @@ def _worth_a_wait(states: Mapping[UUID, int], using: str) -> list[UUID]:
 
 
 def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
-    """Raise a lock time-out if one of these jobs is pinned.
+    """Raise a lock timeout if one of these jobs is pinned.
 
     A delete that waited for the pin instead would go on without seeing the latches that commit meanwhile.
     """

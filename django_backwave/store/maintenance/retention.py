@@ -51,7 +51,7 @@ PART = 25
 #: Seconds that a prune waits for a lock on rows of other apps: less than until anybody looks for a deadlock.
 LOCK_WAIT = 0.2
 
-#: A prune stops after this many lock time-outs, because its worker can't claim or settle meanwhile.
+#: A prune stops after this many lock timeouts, because its worker can't claim or settle meanwhile.
 MOST_WAITS = 5
 
 #: A worker's prune stops after this many refused deletes: an unknown table may point at every old job.
@@ -66,7 +66,7 @@ _DEAD = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
 @dataclass(slots=True)
 class PruneFailures:
-    """Counts the lock time-outs and refused deletes of one prune.
+    """Counts the lock timeouts and refused deletes of one prune.
 
     ``most``: of refusals, None for any number. ``at``: when the job had ended that was tried last.
     """
@@ -290,7 +290,7 @@ def _delete_ended(
                     note(leaving)
                 return ids, _delete_these(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
-        # InnoDB finds a deadlock before any time-out. Two prunes can have one: a DELETE may walk a small
+        # InnoDB finds a deadlock before any timeout. Two prunes can have one: a DELETE may walk a small
         # table, and wait for the other's rows. A caller's transaction is lost then, and must be told.
         gave_way = lock_timed_out(error) or (lost_deadlock(error) and not needs_commit(connections[using]))
         if not (isinstance(error, IntegrityError) or gave_way):

@@ -35,7 +35,7 @@ POSTGRES_WAIT, MYSQL_WAIT = 1.2, 1
 #: Seconds between two tries. They double, so that a long backup costs the others little.
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 10.0
 
-#: PostgreSQL takes no longer time-out than this many milliseconds.
+#: PostgreSQL takes no longer timeout than this many milliseconds.
 _MOST_MILLIS = 2**31 - 1
 
 _CHANGE = re.compile(r"(?P<verb>CREATE TABLE|ALTER TABLE|ALTER INDEX|CREATE .*? ON) [\"`](?P<table>\w+)")
@@ -122,7 +122,7 @@ class Sender:
             if pooled and (_was_blocked(error) or took_too_long(error)):
                 raise CommandError(
                     f"{self._migration}: the build of index {name} was ended ({one_line(error)}). Behind a "
-                    "pooler the server's time-outs can't be lifted. Nothing is lost: run migrate again with "
+                    "pooler the server's timeouts can't be lifted. Nothing is lost: run migrate again with "
                     "settings that lead past the pooler."
                 ) from error
             if _was_blocked(error):

@@ -168,7 +168,7 @@ def _names_of(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] |
 
 
 def took_parameters(connection: Any) -> bool:
-    """Whether the server got ``PLANNER_SETTINGS`` at start-up: a pooler drops them."""
+    """Whether the server got ``PLANNER_SETTINGS`` at startup: a pooler drops them."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT 1 FROM pg_settings WHERE name = ANY(%s) AND source = 'client'", [list(PLANNER_SETTINGS)]

@@ -23,7 +23,7 @@ def tidy(using: str) -> None:
 
 
 def after_error(error: BaseException, using: str) -> None:
-    """Drop this thread's connection if the error has left it useless. After a time-out it still works."""
+    """Drop this thread's connection if the error has left it useless. After a timeout it still works."""
     if spoils_connection(error) or connections[using].in_atomic_block:
         drop_connection(using)
 

@@ -1,4 +1,4 @@
-"""The clean-up around an application's code, so that the next call finds the thread as the last one did.
+"""The cleanup around an application's code, so that the next call finds the thread as the last one did.
 
 The order matters. A stray event loop goes first, because Django hides the thread's connections behind it. The
 connections are lent last, because another thread may take them from then on.

@@ -237,7 +237,7 @@ class Coroutines:
             mistakes.log("unfinished_tasks", execution.job.name, text)
         cancelled: set[asyncio.Task[Any]] = set()
         while started:
-            for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its clean-up
+            for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its cleanup
                 one.cancel()
             cancelled |= started.tasks
             await self._undisturbed(started.wait())

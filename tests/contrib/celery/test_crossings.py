@@ -226,8 +226,8 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
 
     assert "Its last attempt ended with TaskRetry, and the next is due in" in page
     assert why(sent.id).reasons[0].values["most"] is None
-    assert [each for each in (" of 10", "Backoff", "Time-out") if each in page] == []
-    assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]
+    assert [each for each in (" of 10", "Backoff", "Timeout") if each in page] == []
+    assert [each for each in (" of 10", "Backoff", "Timeout") if each in keyed] == ["Timeout"]
     assert "1 failed" in listed
     assert "/10 failed" not in listed
 

@@ -61,9 +61,9 @@ def changed(owner, name, new=lambda *_, **__: None):
         (changed(Request, "on_timeout"), "Request.on_timeout"),
         (changed(Request, "_announce_revoked", lambda self, reason: None), "task that is revoked"),
         (changed(Request, "__init__", lambda self, message: None), "Request ("),
-        (changed(trace, "setup_worker_optimizations", lambda app: None), "set-up"),
-        (changed(_state, "_set_task_join_will_block", None), "set-up"),
-        (changed(Signal, "_live_receivers", lambda self, sender: ([], [])), "set-up"),
+        (changed(trace, "setup_worker_optimizations", lambda app: None), "setup"),
+        (changed(_state, "_set_task_join_will_block", None), "setup"),
+        (changed(Signal, "_live_receivers", lambda self, sender: ([], [])), "setup"),
     ],
 )
 def test_the_changed_part_is_named(change, part):

@@ -149,9 +149,7 @@ def _ship_or_refund(context, ship):
     except StepFailed as failure:
         context.step("refund", int)
         return failure.error.partition(":")[0]
-    return context.step(
-        "refund", time.sleep, 4
-    )  # longer than the time-out of "ship", and the wait for a kill
+    return context.step("refund", time.sleep, 4)  # longer than the timeout of "ship", and the wait for a kill
 
 
 SHIPPING = ["charge", Step("ship", timeout=1, max_attempts=2), "refund"]

@@ -279,7 +279,7 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
         "mysql": "SET max_statement_time = {:.0f} / 1000",
     }[connection.vendor]
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
-        bound = "SET max_execution_time = {:.0f}"  # only for reads: resolve() ends by its own time-out
+        bound = "SET max_execution_time = {:.0f}"  # only for reads: resolve() ends by its own timeout
     with second_connection() as other, transaction.atomic(using=other), connection.cursor() as cursor:
         open_insert(given)(other)
         cursor.execute(bound.format(200))

@@ -205,7 +205,7 @@ def test_none_is_kept_where_the_project_refuses_them():
 
 
 def test_none_is_kept_where_the_planner_stays_as_it_is():
-    """A pooler that is told to ignore start-up parameters swallows them."""
+    """A pooler that is told to ignore startup parameters swallows them."""
     with second_connection() as alias:
         owned(alias)
         options = connections[alias].settings_dict["OPTIONS"]
