@@ -1,11 +1,12 @@
 """Gives a worker its link to RabbitMQ, and prunes what messages leave behind."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from django_backwave import conf
 from django_backwave.amqp import current_link, sequences
+from django_backwave.amqp.broker_settings import configured
 from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.worker import clock
@@ -25,7 +26,7 @@ class Messages(AddOn):
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
-        self._link = current_link.from_settings(runtime.heartbeat_timer.beat_now)
+        self._link = link_from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._sequence = ""  # how far the search for sequences without a flush has come
         self._revive_at = clock.monotonic() + REVIVE_EVERY * clock.random()
@@ -60,3 +61,12 @@ class Messages(AddOn):
         """Return for how long RabbitMQ has been away, if it is."""
         since = self._link.away_since
         return {"link_away_for": clock.monotonic() - since} if since else {}
+
+
+def link_from_settings(changed: Callable[[], None]) -> current_link.Link:
+    """Return a link that calls ``changed`` when RabbitMQ goes away or comes back."""
+    if (broker := configured()) is None:
+        return current_link.Link(changed)
+    from django_backwave.amqp.rabbit.link import RabbitLink
+
+    return RabbitLink(broker, changed)

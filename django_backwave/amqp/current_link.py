@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from django_backwave import system
-from django_backwave.amqp.broker_settings import configured
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.logs import get_logger
@@ -43,15 +42,6 @@ class Link:
         logger.warning("action=link_away error=%s: messages wait, and other jobs go on", error)
         self.away_since = self.away_since or clock.monotonic()
         self._changed()
-
-
-def from_settings(changed: Callable[[], None]) -> Link:
-    """Return a link that calls ``changed`` when RabbitMQ goes away or comes back."""
-    if (broker := configured()) is None:
-        return Link(changed)
-    from django_backwave.amqp.rabbit.link import RabbitLink
-
-    return RabbitLink(broker, changed)
 
 
 _link: Link | None = None

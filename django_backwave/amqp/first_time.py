@@ -5,8 +5,9 @@ from uuid import UUID
 from django.db import connections
 
 from django_backwave.client import placement
+from django_backwave.client.name_checks import checked_word
 from django_backwave.client.options import database_alias
-from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.payload import shown
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_id
 from django_backwave.exceptions import InvalidMessage, NotAtomic

@@ -11,8 +11,9 @@ from django_backwave.amqp.sending import send, traced
 from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.ids import new_id
 from django_backwave.client import builtin_jobs, hooks, placement
+from django_backwave.client.name_checks import checked_word
 from django_backwave.client.options import database_alias
-from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.payload import shown
 from django_backwave.client.receipts import Enqueuing, in_thread
 from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.jsontext import decode_json, encode_json

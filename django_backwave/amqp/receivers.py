@@ -18,7 +18,8 @@ from django_backwave.client import hooks, options
 from django_backwave.client.builtin_jobs import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.name_checks import checked_word
+from django_backwave.client.payload import shown
 from django_backwave.core.bridge import BROKER_QUEUE_LENGTH, INBOX, PROPERTIES, RECEIVE, received_id, trace_in
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent, OnConflict, Window

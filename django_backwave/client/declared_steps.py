@@ -3,7 +3,8 @@
 from datetime import timedelta
 from typing import Any, Self
 
-from django_backwave.client.payload import check_step_word, shown
+from django_backwave.client.name_checks import check_step_word
+from django_backwave.client.payload import shown
 from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
 from django_backwave.core.policy import duration
 from django_backwave.exceptions import InvalidJob

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from django_backwave.base.timestamps import for_users
-from django_backwave.client import payload
+from django_backwave.client import datetime_checks, payload
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
@@ -43,5 +43,5 @@ def due_time_added(
         )
     with transactions.dropping_lost(using):
         due = clock.read(using) + delay
-    payload.expiry_of(task.expires, due, task.module_path)
+    datetime_checks.expiry_of(task.expires, due, task.module_path)
     return task.with_checked(run_after=for_users(due)), [job._replace(run_after=due) for job in jobs]

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.compat import AnyTask
     from django_backwave.core.work import NewJob
-    from django_backwave.store.enqueue.unique.keys import Landed
+    from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 
-def warn(task: AnyTask, job: NewJob, landed: Landed, found: JobResult) -> None:
+def warn(task: AnyTask, job: NewJob, landed: EnqueueResult, found: JobResult) -> None:
     """Warn if an enqueue was answered with a job that was given up, or is another tenant's.
 
     Whoever has cancelled or discarded a job, as ``discard_on`` does, has decided about its work.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.receipts import Receipt
     from django_backwave.client.results import JobResult
-    from django_backwave.store.enqueue.unique.keys import Landed, Refused
+    from django_backwave.store.enqueue.unique.result import EnqueueResult, Refused
 
 #: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
 WRITTEN = (Admission.NEW, Admission.REPLACE)
@@ -32,7 +32,7 @@ def results_of(
     backend: BackWaveBackend,
     task: AnyTask,
     new: Sequence[NewJob],
-    landed: Sequence[Landed],
+    landed: Sequence[EnqueueResult],
     receipt: Receipt | None = None,
     *,
     read: bool = False,

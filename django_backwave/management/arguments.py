@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from django.core.management.base import CommandError
 
-from django_backwave.client.payload import check_new_queue, shown
+from django_backwave.client.name_checks import check_new_queue
+from django_backwave.client.payload import shown
 from django_backwave.core.bounds import QUEUE_LENGTH
 from django_backwave.core.user_input import can_name_queue, misread_warning, queues_in, read_name
 from django_backwave.logs import get_logger

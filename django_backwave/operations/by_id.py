@@ -1,30 +1,248 @@
-"""The dict in which an operation returns what it did to each job."""
+"""The operations on jobs that are given by their ids."""
 
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from datetime import datetime
+from functools import partial
 from uuid import UUID
 
+from django_backwave import conf
+from django_backwave.client import discovery, placement
+from django_backwave.client.datetime_checks import checked_instant
+from django_backwave.client.name_checks import (
+    check_done,
+    check_new_queue,
+    check_note,
+)
+from django_backwave.client.payload import shown
+from django_backwave.core.actions import (
+    CancelResult,
+    ChangeResult,
+    DiscardResult,
+    RequeueResult,
+    RescheduleResult,
+    RunAgain,
+)
+from django_backwave.core.bounds import HIGHEST, LOWEST
+from django_backwave.operations.results import ById
+from django_backwave.store.database.transactions import will_write
 
-class ById[Result](dict[UUID, Result]):
-    """A dict with UUIDs as keys. It also finds them by a string, which is what ``result.id`` is."""
 
-    def __getitem__(self, job_id: UUID | str) -> Result:
-        return super().__getitem__(_as_key(job_id))
+def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[CancelResult]:
+    """Cancel jobs (G8), and return what that did to each one that exists.
 
-    def __contains__(self, job_id: object) -> bool:
-        return super().__contains__(_as_key(job_id))
+    A job that waits never runs. The handler of a running job is asked to stop.
 
-    def get(self, job_id: UUID | str, default: Any = None, /) -> Any:
-        """Return what was done to a job, or the default if it doesn't exist."""
-        return super().get(_as_key(job_id), default)
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle a plain dict, which earlier releases can load."""
-        return dict, (dict(self),)
+    Example:
+        >>> result = send_receipt.enqueue(7)
+        >>> operations.cancel([result.id], actor="ana")
+        {UUID('...'): <CancelResult.CANCELLED: 'cancelled'>}
+    """
+    from django_backwave.store.operate import actions
+
+    return _where_they_are(partial(actions.cancel, actor=actor), job_ids, using)
 
 
-def _as_key(job_id: Any) -> Any:
-    if isinstance(job_id, str):
+def requeue(
+    job_ids: Iterable[UUID | str], *, reset_failures: bool = True, actor: str = "", using: str | None = None
+) -> ById[RequeueResult]:
+    """Let dead-lettered, quarantined and cancelled jobs run again; return what that did to each.
+
+    A job is due now, unless it has never started and its due time is still to come. Its expiry is removed.
+    The jobs that were cancelled only because of them wait for them again, and are in the answer too.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> operations.requeue([dead_letter.id], actor="ana")
+        {UUID('...'): <RequeueResult.REQUEUED: 'requeued'>}
+    """
+    from django_backwave.store.operate import actions
+
+    return _where_they_are(
+        partial(actions.requeue, reset_failures=reset_failures, actor=actor), job_ids, using
+    )
+
+
+def discard(
+    job_ids: Iterable[UUID | str],
+    *,
+    note: str = "",
+    done: bool | None = None,
+    actor: str = "",
+    using: str | None = None,
+) -> ById[DiscardResult]:
+    """Close dead-lettered and quarantined jobs without running them; return what that did to each.
+
+    They become CANCELLED. No signal is sent, and no reaction is enqueued.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        note: Why the jobs are discarded; it is kept in the Action.
+        done: True if the work was done by hand, so that their children run. False cancels the children.
+            Default: cancel them, with a warning.
+        actor: Who asks, for the Action that records the change.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> operations.discard([dead_letter.id], note="Paid by bank transfer", done=True, actor="ana")
+        {UUID('...'): <DiscardResult.DISCARDED: 'discarded'>}
+    """
+    from django_backwave.store.operate import discard as store
+
+    closing = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
+    return _where_they_are(closing, job_ids, using)
+
+
+def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[RunAgain]:
+    """Enqueue the work of jobs with keys as new generations; return what that did for each.
+
+    No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
+    A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
+    steps. The key's window starts again, and ``task_enqueued`` is not sent.
+
+    If a parent is among the jobs, its child's copy waits for its copy. A parent that was pruned or cancelled
+    doesn't keep a copy from running, but reading a pruned one raises ParentPruned.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> result = send_receipt.using(key="receipt:7").enqueue(7)
+        >>> runs = run_jobs()
+        >>> [again] = operations.run_again([result.id]).values()
+        >>> again.result.name, again.generation
+        ('ENQUEUED', 2)
+    """
+    from django_backwave.store.operate import run_again as store
+
+    return _where_they_are(partial(store.run_again, names=discovery.names_of, actor=actor), job_ids, using)
+
+
+def reschedule(
+    job_ids: Iterable[UUID | str], due_at: datetime, *, actor: str = "", using: str | None = None
+) -> ById[RescheduleResult]:
+    """Set the due time of jobs that wait to run; return the result for each one that exists.
+
+    A job keeps its expiry, even if that comes before the new time, and still waits for its parents.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        due_at: The new due time, aware under USE_TZ.
+        actor: Who asks. The change is always recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> from datetime import timedelta
+        >>> result = send_receipt.enqueue(7)
+        >>> operations.reschedule([result.id], result.enqueued_at + timedelta(hours=1))
+        {UUID('...'): <RescheduleResult.RESCHEDULED: 'rescheduled'>}
+    """
+    from django_backwave.store.operate import adjust
+
+    at = checked_instant(due_at, "due_at")
+    return _where_they_are(partial(adjust.reschedule, due_at=at, actor=actor), job_ids, using)
+
+
+def run_now(
+    job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
+) -> ById[RescheduleResult]:
+    """Make jobs that wait to run due now, even before their parents; return the result for each.
+
+    A job that waits for an earlier one of its sequence is left as it is.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> result = send_receipt.using(after=dead_letter).enqueue(8)
+        >>> operations.run_now([result.id])
+        {UUID('...'): <RescheduleResult.RESCHEDULED: 'rescheduled'>}
+    """
+    from django_backwave.store.operate import adjust
+
+    return _where_they_are(partial(adjust.run_now, actor=actor), job_ids, using)
+
+
+def change(
+    job_ids: Iterable[UUID | str],
+    *,
+    priority: int | None = None,
+    queue: str | None = None,
+    actor: str = "",
+    using: str | None = None,
+) -> ById[ChangeResult]:
+    """Give jobs that wait to run another priority, queue, or both; return what that did to each.
+
+    Args:
+        job_ids: The jobs' ids, as UUIDs or strings.
+        priority: The new priority, from -100 to 100. Default: unchanged.
+        queue: The new queue. A job with a key can't change its queue. Default: unchanged.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> result = send_receipt.enqueue(7)
+        >>> operations.change([result.id], priority=50, queue="urgent")
+        {UUID('...'): <ChangeResult.CHANGED: 'changed'>}
+    """
+    from django_backwave.store.operate import adjust
+
+    if priority is not None and not _is_priority(priority):
+        raise ValueError(f"priority must be an integer from {LOWEST} to {HIGHEST}, got {shown(priority)}.")
+    if queue is not None:
+        check_new_queue(queue, "change()")
+    return _where_they_are(
+        partial(adjust.change, priority=priority, queue=queue, actor=actor), job_ids, using
+    )
+
+
+def _where_they_are[Result](
+    operation: Callable[..., dict[UUID, Result]], job_ids: Iterable[UUID | str], using: str | None
+) -> ById[Result]:
+    """Carry out an operation in the given database, or else in each shard that has some of the jobs."""
+    from django_backwave.store.operate import cross_shard
+
+    ids = _ids(job_ids)
+    if using or not conf.shards():
+        using = using or conf.jobs_database()
+        will_write(using)
+        return ById(operation(ids, using=using))
+    found = placement.of_jobs(ids)
+    cross_shard.refuse(found)  # the caller can't know which shards an id leads to
+    return ById(item for alias, its in found.items() for item in operation(its, using=alias).items())
+
+
+def _ids(job_ids: Iterable[UUID | str]) -> list[UUID]:
+    if isinstance(job_ids, UUID | str):
+        raise TypeError(
+            f"job_ids must be a list of ids, got the single {shown(job_ids)}. Put it into a list."
+        )
+    return [job_id if isinstance(job_id, UUID) else _id(job_id) for job_id in job_ids]
+
+
+def _id(value: object) -> UUID:
+    if isinstance(value, str):
         with suppress(ValueError):
-            return UUID(job_id)
-    return job_id
+            return UUID(value)
+    kind = ValueError if isinstance(value, str) else TypeError
+    raise kind(f"A job's id is a UUID, or its text as a result's id is; got {shown(value)}.")
+
+
+def _is_priority(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and LOWEST <= value <= HIGHEST

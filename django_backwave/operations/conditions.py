@@ -7,8 +7,10 @@ from uuid import UUID
 from django.db.models import Q
 
 from django_backwave.client import discovery, lanes, registry
+from django_backwave.client.datetime_checks import checked_instant
+from django_backwave.client.name_checks import check_name, check_queue, checked_word
 from django_backwave.client.notes import Tag, words
-from django_backwave.client.payload import check_name, check_queue, checked_instant, checked_word, shown
+from django_backwave.client.payload import shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.states import JobState
 from django_backwave.core.user_input import text_in

@@ -4,7 +4,8 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from django_backwave.client import discovery, lanes, limits, registry
-from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.name_checks import checked_word
+from django_backwave.client.payload import shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limit_routes import can_give
 from django_backwave.core.limits import LimitRule, Numbers, lane_of, limit_of, tenant_of

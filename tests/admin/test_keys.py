@@ -17,7 +17,7 @@ from django_backwave.admin.common import filters
 from django_backwave.admin.jobs import key_panel
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.operate import actions
 from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
 from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
@@ -221,7 +221,7 @@ def test_until_when_a_key_is_remembered(superuser, forget_at, said):
 
 def test_the_last_generation_may_have_been_pruned(superuser):
     old, last = generation(), generation(state=JobState.DEAD_LETTERED)
-    keys.remember_outcomes([last.pk], using="default")
+    existing_jobs.remember_outcomes([last.pk], using="default")
     last.delete()
 
     leads_to = dict(page_of(superuser, old)[0].facts)["Leads to"]

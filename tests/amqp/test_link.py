@@ -10,6 +10,7 @@ import pytest
 from django.core.management import call_command
 
 from django_backwave.amqp import current_link
+from django_backwave.amqp.add_on import link_from_settings
 from django_backwave.amqp.broker_settings import configured
 from django_backwave.amqp.rabbit import sender
 from django_backwave.amqp.rabbit.intake import Intake
@@ -33,7 +34,7 @@ def opened(rabbit, settings, monkeypatch):
     @contextmanager
     def open(**changes):
         settings.BACKWAVE = {"RABBITMQ": rabbit.setting | changes}
-        with current_link.in_use(link := current_link.from_settings(bool)):
+        with current_link.in_use(link := link_from_settings(bool)):
             link.open(wait=PATIENCE)
             yield link
         assert not link.sender.thread.is_alive()

@@ -11,8 +11,8 @@ from django_backwave.core.outcome import Outcome
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key
-from django_backwave.store.enqueue.unique import keys
-from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.enqueue.unique import keys, result
+from django_backwave.store.enqueue.unique.result import EnqueueResult
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel
 from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, claim, new_job, report, send
@@ -42,17 +42,17 @@ def enqueue(
     return [(end.admission, end.generation) for end in landed]
 
 
-def land(*, now: datetime | None = NOW, using: str = "default", **options: Any) -> Landed:
+def land(*, now: datetime | None = NOW, using: str = "default", **options: Any) -> EnqueueResult:
     """Enqueue one job, and return all of what that came to."""
     [landed] = keys.enqueue([keyed(**options)], using=using, now=now)
     return landed
 
 
-def refused(**options: Any) -> Landed:
+def refused(**options: Any) -> EnqueueResult:
     """Enqueue a job that its key does not admit, and return what is in the way."""
     try:
         told = enqueue(**options)
-    except keys.Refused as error:
+    except result.Refused as error:
         return error.landed
     raise AssertionError(f"it was admitted: {told}")
 

@@ -11,7 +11,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.enqueue.prepared import Command, carry_out
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
@@ -150,7 +150,7 @@ class TestPostgres:
     def test_pruning_notes_how_it_ended(self):
         job_id = land().job_id
         cancel([job_id], using="default", now=NOW)
-        assert_quick(lambda: keys.remember_outcomes([job_id], using="default"), KEY, JOB)
+        assert_quick(lambda: existing_jobs.remember_outcomes([job_id], using="default"), KEY, JOB)
 
     @pytest.mark.extra
     def test_a_key_that_fills_the_table_is_not_looked_for_row_by_row(self):
@@ -174,7 +174,7 @@ def test_sqlite_plans():
     for sql, params in [
         *statements(enqueue),
         *statements(lambda: retention.forget(using="default", now=NOW)),
-        *statements(lambda: keys.remember_outcomes([job_id], using="default")),
+        *statements(lambda: existing_jobs.remember_outcomes([job_id], using="default")),
     ]:
         if sql.startswith("INSERT"):
             continue

@@ -34,7 +34,7 @@ from django_backwave.features.schedules.definition import storable, storable_nam
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.prepared import Command
-from django_backwave.store.enqueue.unique.keys import Refused
+from django_backwave.store.enqueue.unique.result import Refused
 from django_backwave.store.operate import inherited_values, manual_enqueue
 from django_backwave.store.reads import lookups
 

@@ -25,14 +25,9 @@ from django_backwave.admin.common.links import address, linked
 from django_backwave.admin.common.number_fields import WholeField
 from django_backwave.base.durations import NOTHING
 from django_backwave.base.timestamps import to_utc
-from django_backwave.client.payload import (
-    check_new_queue,
-    check_note,
-    check_step_word,
-    checked_instant,
-    encode_event,
-    shown,
-)
+from django_backwave.client.datetime_checks import checked_instant
+from django_backwave.client.name_checks import check_new_queue, check_note, check_step_word
+from django_backwave.client.payload import encode_event, shown
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import (
     CancelResult,

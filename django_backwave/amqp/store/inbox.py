@@ -20,7 +20,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, lock_wait, writing
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue.enqueue import add_one
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import key_locks, keys
 from django_backwave.store.maintenance.retention import LOCK_WAIT, LONGEST_KEEP
 from django_backwave.store.settle.atomic import DatabaseBusy, handlers_transaction, kept_open
 
@@ -35,7 +35,7 @@ def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
     """
     at = clock.read(using)
     # Sorted, or two transactions with the same ids could deadlock.
-    ids = sorted(messages, key=lambda id: keys.rank(id, using))
+    ids = sorted(messages, key=lambda id: key_locks.rank(id, using))
     rows = [Received(id=id, received_at=at, digest=messages[id]) for id in ids]
     return insert_new(rows, using)
 

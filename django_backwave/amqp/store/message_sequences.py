@@ -20,7 +20,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, skip_locked, waiting, writing
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import key_locks, keys
 
 
 class Head(Enum):
@@ -53,7 +53,7 @@ def revive(flushes: Collection[NewJob], *, using: str) -> None:
     for flush in flushes:
         try:
             with writing(using):
-                if not keys.held_by_others([flush], using=using):
+                if not key_locks.held_by_others([flush], using=using):
                     ensure([flush], using=using)
         except Exception as error:
             if not is_unreadable(error):  # one unreadable key must not stop the other sequences

@@ -1,9 +1,12 @@
 """Imports the app's tasks as Celery's worker does, and registers a job for each."""
 
+from collections.abc import Callable
 from importlib import import_module
+from typing import Any
 
 from django_backwave import conf
 from django_backwave.client import registry
+from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import definitions, private_api, project
 from django_backwave.exceptions import DuplicateJobName
 
@@ -22,13 +25,24 @@ def register() -> None:
                 f"{name!r} names both a Celery task and the job {known.module_path}. Give the job another "
                 "name: @job(name=...)."
             )
+        job = definitions.of(name).job.with_checked(func=_handler_of(name))
         # Celery's own tasks, such as celery.chord_unlock, don't belong in lists of the project's jobs.
-        job = definitions.of(name).job
-        (registry.register_builtin if name.startswith("celery.") and not job.limit else registry.register)(
-            job
-        )
+        if name.startswith("celery.") and not job.limit:
+            registry.register_builtin(job)
+        else:
+            registry.register(job)
     if conf.value("CELERY_BEAT"):
         from django_backwave.contrib.celery import beat  # noqa: F401 - importing declares the schedules
+
+
+def _handler_of(name: str) -> Callable[..., Any]:
+    def handler(context: JobContext, args: str, kwargs: str, message: str, lane: str | None = None) -> Any:
+        # Imported late, so that checks and commands don't load the worker's code.
+        from django_backwave.contrib.celery.running import run
+
+        return run(context, name, message)
+
+    return handler
 
 
 def queues() -> set[str]:

@@ -13,7 +13,7 @@ from django_backwave.contrib.celery.definitions import UNLOCK
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
 from django_backwave.core.keys import Intent, OnConflict, Window
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import key_locks
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.atomic import lock_job
 
@@ -68,7 +68,7 @@ class Held:
         intent, using = None, self._context.database
         # A window of seconds would begin anew. To wait for the key could cost the retry, because a
         # duplicate's transaction may hold it for long.
-        if isinstance(window, Window) and keys.may_pass_on(
+        if isinstance(window, Window) and key_locks.may_pass_on(
             own.job_id, job.queue, own.logical_key, using=using
         ):
             # This window is over, because the running job has started.

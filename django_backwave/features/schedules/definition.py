@@ -20,7 +20,8 @@ from django_backwave.client.arguments.decode import rebuilt, rows_in
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.client.arguments.type_tags import Call, call_in, has_tags, read_call
 from django_backwave.client.jobs import BackWaveTask, adopt
-from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.name_checks import checked_word
+from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask, Task
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH

@@ -6,7 +6,8 @@ from uuid import UUID
 
 from django_backwave.client import keys, registry
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import check_key, shown
+from django_backwave.client.name_checks import check_key
+from django_backwave.client.payload import shown
 from django_backwave.core.keys import WriteAliases
 from django_backwave.core.states import UNFINISHED
 from django_backwave.exceptions import InvalidJob

@@ -14,8 +14,9 @@ from django.db.models import Model
 from django_backwave import conf
 from django_backwave.client import discovery, placement, registry, shard_choice
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.name_checks import check_key, check_step_word
 from django_backwave.client.options import AnyJob, database_alias
-from django_backwave.client.payload import check_key, check_step_word, encode_event, shown
+from django_backwave.client.payload import encode_event, shown
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import MOST_EVENTS
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob

@@ -14,7 +14,8 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave.client.arguments.model_references import Reference
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import check_step_name, shown
+from django_backwave.client.name_checks import check_step_name
+from django_backwave.client.payload import shown
 from django_backwave.compat import Task
 from django_backwave.core.bounds import MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.jsontext import decode_json

@@ -7,7 +7,7 @@ Rescheduling the job can move the end of a sleep either way, but can only delay 
 from typing import Any, NoReturn
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.client.payload import end_of_wait
+from django_backwave.client.datetime_checks import end_of_wait
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import (
     Snoozed,

@@ -14,7 +14,7 @@ from django_backwave.models import Key
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import NOBODY, writing
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, write
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import key_locks
 
 
 def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
@@ -34,4 +34,4 @@ def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
     over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}
     same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": NOBODY, **over}
-    keys.lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)
+    key_locks.lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)

@@ -37,8 +37,8 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import committing
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, refuse_never_due, work_of, write
-from django_backwave.store.enqueue.unique import keys
-from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.enqueue.unique import keys, result
+from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 
 class Command(NamedTuple):
@@ -59,7 +59,7 @@ class Command(NamedTuple):
 class Carried(NamedTuple):
     """The result of a command. ``now``: whether this call enqueued it."""
 
-    landed: Landed
+    landed: EnqueueResult
     now: bool = False
 
 
@@ -96,7 +96,7 @@ def enqueue_by_key(
     *,
     using: str,
     now: datetime | None = None,
-) -> list[Landed]:
+) -> list[EnqueueResult]:
     """Enqueue jobs with keys as ``keys.enqueue`` does, so that each can be resolved afterwards.
 
     A new job proves its enqueue by its id. A replacement leaves no new id, so it gets an operation's row.
@@ -134,7 +134,7 @@ def _too_late(command: Command, why: str, using: str) -> Carried:
     )
 
 
-def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -> Landed:
+def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
     """Enqueue the job under its id, unless an enqueue without an operation has done so."""
     job = command.job
     if job.intent is not None and (there := _job(job, using)) is not None:
@@ -147,30 +147,30 @@ def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -
         return _of_job(there)
 
 
-def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> Landed:
+def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
     with committing(using):
         write([job], at, wakes=now is None, using=using)
-    return keys.Landed(Admission.NEW, job.id, None, job.name, at)
+    return result.EnqueueResult(Admission.NEW, job.id, None, job.name, at)
 
 
-def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> Landed:
+def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> EnqueueResult:
     """Enqueue a job with a key; a generation that bears its id was begun by its own enqueue."""
     try:
         [landed] = keys.enqueue([job], using=using, now=now)
-    except keys.Refused as refused:
+    except result.Refused as refused:
         landed = refused.landed
         if landed.job_id != job.id:
             raise
     return landed._replace(admission=Admission.NEW) if landed.job_id == job.id else landed
 
 
-def _record(command: Command, landed: Landed, using: str) -> None:
+def _record(command: Command, landed: EnqueueResult, using: str) -> None:
     """Write the result into the operation's row, which is not committed yet."""
     created = landed.job_id == command.job.id
     _rows(command, using).update(job_id=landed.job_id, generation=landed.generation, created=created)
 
 
-def _row(command: Command, at: datetime, landed: Landed | None = None) -> Operation:
+def _row(command: Command, at: datetime, landed: EnqueueResult | None = None) -> Operation:
     return Operation(
         id=command.job.id,
         digest=command.digest,
@@ -204,7 +204,7 @@ def _checked(command: Command, row: Operation) -> Operation:
     return row
 
 
-def _landed(command: Command, row: Operation, using: str) -> Landed:
+def _landed(command: Command, row: Operation, using: str) -> EnqueueResult:
     """Return what is recorded. Raises OperationExpired for a tombstone."""
     job = command.job
     if row.job_id is None:
@@ -215,7 +215,9 @@ def _landed(command: Command, row: Operation, using: str) -> Landed:
         )
     verdict = Admission.NEW if row.created else Admission.RETURN
     settled_as = None if job.key is None else _settled_as(row.job_id, job.queue, job.key, using)
-    return keys.Landed(verdict, row.job_id, row.generation, job.name, to_utc(row.recorded_at), settled_as)
+    return result.EnqueueResult(
+        verdict, row.job_id, row.generation, job.name, to_utc(row.recorded_at), settled_as
+    )
 
 
 def _settled_as(job_id: UUID, queue: str, key: str, using: str) -> JobState | None:
@@ -231,8 +233,8 @@ def _job(job: NewJob, using: str) -> Job | None:
     return None if row is None or _is_barrier(row) else row
 
 
-def _of_job(job: Job) -> Landed:
-    return keys.Landed(Admission.NEW, job.pk, job.generation, job.name, to_utc(job.enqueued_at))
+def _of_job(job: Job) -> EnqueueResult:
+    return result.EnqueueResult(Admission.NEW, job.pk, job.generation, job.name, to_utc(job.enqueued_at))
 
 
 # Resolving.

@@ -24,7 +24,7 @@ from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, lock_wait, skip_locked, writing
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.enqueue.unique.keys import remember_outcomes
+from django_backwave.store.enqueue.unique.existing_jobs import remember_outcomes
 from django_backwave.store.latches.pin_parents import refuse_pinned
 from django_backwave.store.latches.queries import any_of, column_of
 from django_backwave.store.latches.sweep import give_up

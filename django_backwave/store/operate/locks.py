@@ -18,7 +18,7 @@ from django_backwave.models import Job, JobSequence, Key
 from django_backwave.store import sequences
 from django_backwave.store.database.locking import is_postgres, skip_locked, waiting, writing
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import existing_jobs, key_rows
 
 #: After this many tries an operation takes its locks one by one, so that busy rows can't starve it.
 TRIES = 20
@@ -27,7 +27,7 @@ TRIES = 20
 @contextmanager
 def of_jobs(job_ids: Collection[UUID], *, using: str) -> Iterator[None]:
     """Open a transaction that holds jobs, and the keys of those that wait to run."""
-    key_ids = keys.ids_of(job_ids, among=PENDING, using=using) if len(job_ids) > 1 else set()
+    key_ids = existing_jobs.ids_of(job_ids, among=PENDING, using=using) if len(job_ids) > 1 else set()
     with holding(key_ids, job_ids, using=using):
         yield
 
@@ -75,7 +75,7 @@ def _first_held(
 
 
 def _first_held_of(rows: QuerySet[Any], ids: Collection[UUID]) -> QuerySet[Any] | None:
-    for batch in batched(ids, keys.BATCH):
+    for batch in batched(ids, key_rows.BATCH):
         free = skip_locked(rows.filter(pk__in=batch), using=rows.db).values_list("pk", flat=True)
         if held := list(rows.filter(pk__in=set(batch) - set(free)).values_list("pk", flat=True)[:1]):
             return rows.filter(pk__in=held)

@@ -5,7 +5,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import writing
 from django_backwave.store.enqueue.prepared import Carried, Command, carry_out
-from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.enqueue.unique.result import EnqueueResult
 from django_backwave.store.operate.actions import record
 
 
@@ -19,7 +19,7 @@ def enqueue(command: Command, *, actor: str, using: str) -> Carried:
         return carried
 
 
-def result_of(job: NewJob, landed: Landed) -> str:
+def result_of(job: NewJob, landed: EnqueueResult) -> str:
     """Return what came of an enqueue. The admission can't tell: the repeat of a replacement has RETURN."""
     if landed.job_id == job.id:
         return "enqueued"

@@ -12,7 +12,7 @@ from uuid import UUID
 from django_backwave.core.outcome import SUPERSEDED_CAUSE
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Key
-from django_backwave.store.enqueue.unique.keys import BATCH
+from django_backwave.store.enqueue.unique.key_rows import BATCH
 
 logger = get_logger("store")
 

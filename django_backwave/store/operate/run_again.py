@@ -20,7 +20,7 @@ from django_backwave.models import Job, Key, Tag
 from django_backwave.store import sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import inherited_values, locks
 from django_backwave.store.operate.actions import record
 
@@ -52,8 +52,8 @@ def run_again(
     """
     ids = list(job_ids)
     sequence_names = sequences.names_of(ids, using=using).values()
-    with locks.holding(keys.ids_of(ids, using=using), sequence_names=sequence_names, using=using):
-        busy = keys.hold(ids, using=using, now=now)
+    with locks.holding(existing_jobs.ids_of(ids, using=using), sequence_names=sequence_names, using=using):
+        busy = existing_jobs.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)
         results = {old.pk: _result(old, rows.get(_place(old)), busy, names) for old in olds}

@@ -12,7 +12,8 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.client.context import Once, StopSwitch
-from django_backwave.client.payload import check_mark, encode_result
+from django_backwave.client.name_checks import check_mark
+from django_backwave.client.payload import encode_result
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped

@@ -24,7 +24,7 @@ from django_backwave.monitoring.doctor_checks import Limits, Severity
 from django_backwave.store.enqueue import prepared
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.enqueue.prepared import Command, carry_out, resolve
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
 from django_backwave.store.operate.actions import requeue
@@ -207,7 +207,7 @@ def test_an_enqueue_that_its_key_refuses_leaves_no_operation():
     carried(keyed())
     given = keyed(OnConflict.REJECT)
     for _ in range(2):
-        with transaction.atomic(), pytest.raises(keys.Refused):
+        with transaction.atomic(), pytest.raises(result.Refused):
             carried(given, now=after(1))
     assert Operation.objects.count() == 1
 

@@ -11,7 +11,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Latch
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue.enqueue import insert_children
-from django_backwave.store.enqueue.unique.keys import lock_of_pending
+from django_backwave.store.enqueue.unique.existing_jobs import lock_of_pending
 from django_backwave.store.maintenance import retention
 from tests import factories
 from tests.factories import NOW, WORKER, new_job, second_connection

@@ -12,7 +12,7 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Action, Job, Key, Tag
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.run_again import run_again
 from tests.factories import (
@@ -241,7 +241,7 @@ def test_an_unfinished_generation_is_in_the_way_after_its_window_too():
 def test_the_newest_may_have_been_pruned():
     old = keyed()
     newest = keyed()
-    keys.remember_outcomes([newest.pk], using="default")
+    existing_jobs.remember_outcomes([newest.pk], using="default")
     newest.delete()
 
     [said] = again(old).values()

@@ -23,8 +23,8 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.enqueue import enqueue
-from django_backwave.store.enqueue.unique import keys
-from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.enqueue.unique import key_locks, keys
+from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 #: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL makes it 1.
 LOCK_WAIT = 0.05
@@ -44,7 +44,7 @@ class Dealt(NamedTuple):
     schedule_id: str
     occurrence: datetime
     job: NewJob
-    landed: Landed
+    landed: EnqueueResult
 
 
 def rows_of(schedules: QuerySet[Schedule]) -> list[Row]:
@@ -117,7 +117,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
             if move.before in mine or (move.jobs and move.before.without_failure() in mine)
         ]
         jobs = [job for move in moves for job in move.jobs.values()]
-        held = sequences.held_by_others(jobs, using=using) | keys.held_by_others(jobs, using=using)
+        held = sequences.held_by_others(jobs, using=using) | key_locks.held_by_others(jobs, using=using)
         moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
         landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
         failpoint("schedule: jobs written")
@@ -133,7 +133,7 @@ def _with_job(row: Row, dealt: Sequence[Dealt]) -> Row:
     return row._replace(job_id=dealt[-1].landed.job_id) if dealt else row
 
 
-def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
+def land(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
     """Enqueue jobs in the open transaction. A key that refuses its job does not affect the others."""
     if not jobs:
         return []
@@ -148,12 +148,13 @@ def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
     _hurry(by_key, at, using)
     rest = iter(by_key)
     return [
-        left.get(job.id) or (next(rest) if job.intent else Landed(Admission.NEW, job.id, None, job.name, at))
+        left.get(job.id)
+        or (next(rest) if job.intent else EnqueueResult(Admission.NEW, job.id, None, job.name, at))
         for job in jobs
     ]
 
 
-def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Landed]:
+def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
     """Return the unfinished job of each schedule that a deploy has given another queue.
 
     A key holds only within one queue, so it would not keep the old job and the new one from overlapping.
@@ -162,13 +163,15 @@ def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Land
     rows = Job.objects.using(using).filter(key__in=own, state__in=UNFINISHED)
     found = rows.only("key", "queue", "generation", "name", "enqueued_at").readable()
     return {
-        own[old.key].id: Landed(Admission.RETURN, old.pk, old.generation, old.name, to_utc(old.enqueued_at))
+        own[old.key].id: EnqueueResult(
+            Admission.RETURN, old.pk, old.generation, old.name, to_utc(old.enqueued_at)
+        )
         for old in found
         if old.key in own and old.queue != own[old.key].queue
     }
 
 
-def _hurry(landed: Sequence[Landed], at: datetime, using: str) -> None:
+def _hurry(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
     """Make jobs in the way due now if they wait for a retry, or were enqueued while the clock was ahead."""
     met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
     jobs = Job.objects.using(using)

@@ -14,7 +14,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
-from django_backwave.store.enqueue.unique.keys import Landed
+from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 #: A function that gets the row under its lock, or None if it is new, and raises to refuse a change.
 type Guard = Callable[[Row | None], None]
@@ -91,7 +91,7 @@ def set_paused(seen: Row, paused: bool, *, actor: str, using: str) -> bool:
     return True
 
 
-def run_now(seen: Row, job: NewJob, *, actor: str, using: str) -> Landed:
+def run_now(seen: Row, job: NewJob, *, actor: str, using: str) -> EnqueueResult:
     """Enqueue a schedule's job outside its times, which stay as they are."""
     refuse_foreign_transaction(using)
     with writing(using):

@@ -18,7 +18,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store.database import clock
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import key_locks, key_rows, keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.expire import expire, expire_dead
 from django_backwave.store.maintenance.retention import prune
@@ -392,7 +392,7 @@ def test_one_that_is_refused_takes_all_back(on_conflict):
     before = list(Job.objects.values()), list(Key.objects.values())
 
     with transaction.atomic():
-        with pytest.raises(keys.Refused) as caught:
+        with pytest.raises(result.Refused) as caught:
             enqueue(keyed("a"), keyed("there", on_conflict), keyed("b"), now=after(5))
         assert (list(Job.objects.values()), list(Key.objects.values())) == before
         enqueue(key="c")  # the caller's transaction goes on
@@ -403,7 +403,7 @@ def test_one_that_is_refused_takes_all_back(on_conflict):
 
 @pytest.mark.parametrize(("on_conflict", "verdict"), [("reject", DUPLICATE), ("new_generation", BUSY)])
 def test_two_of_one_batch_may_be_in_each_others_way(on_conflict, verdict):
-    with pytest.raises(keys.Refused) as caught:
+    with pytest.raises(result.Refused) as caught:
         enqueue(keyed("a"), keyed("b", on_conflict), keyed("b", on_conflict))
 
     assert (caught.value.number, caught.value.earlier) == (2, 1)
@@ -424,7 +424,7 @@ def test_the_last_of_one_batch_replaces_the_first():
 
 
 def test_more_keys_than_one_statement_takes(monkeypatch):
-    monkeypatch.setattr(keys, "BATCH", 3)
+    monkeypatch.setattr(key_rows, "BATCH", 3)
     monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.BATCH", 3)
     batch = [keyed(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
 
@@ -627,7 +627,7 @@ def test_workers_forget_by_themselves(monkeypatch):
 
 def test_what_is_found_is_held_slice_by_slice(monkeypatch):
     """No statement grows with the batch."""
-    monkeypatch.setattr(keys, "BATCH", 2)
+    monkeypatch.setattr(key_rows, "BATCH", 2)
     jobs = [keyed(f"k{number}") for number in range(5)]
     enqueue(*jobs)
 
@@ -675,13 +675,13 @@ def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(mon
     first = land().job_id
     cancel([first], using="default", now=NOW)
     second = land(on_conflict="new_generation", max_attempts=1).job_id
-    taken, lock = take(), keys.lock
+    taken, lock = take(), key_locks.lock
 
     def lock_late(rows, using):
         lock(rows, using)
         send(report(taken, FAILED), now=NOW)
 
-    monkeypatch.setattr(keys, "lock", lock_late)
+    monkeypatch.setattr(key_locks, "lock", lock_late)
     told = requeue([first, second], using="default", now=NOW)
 
     assert told == {first: RequeueResult.KEY_BUSY, second: RequeueResult.REQUEUED}

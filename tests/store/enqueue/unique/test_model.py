@@ -19,6 +19,7 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.enqueue.unique import keys as store
+from django_backwave.store.enqueue.unique import result
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import forget, forget_idle, forgettable, prune
@@ -127,7 +128,7 @@ class Keys(RuleBasedStateMachine):
         """Return what the store says, and whether it refused."""
         try:
             return store.enqueue(jobs, using="default", now=self.now), False
-        except store.Refused as error:
+        except result.Refused as error:
             return [error.landed], True
 
     def job(self, key, on_conflict, window):

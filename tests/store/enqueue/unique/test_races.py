@@ -14,7 +14,7 @@ from django_backwave.core.keys import Admission
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Key
-from django_backwave.store.enqueue.unique import keys
+from django_backwave.store.enqueue.unique import result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
@@ -96,7 +96,7 @@ def test_a_new_generation_from_many_connections_is_one_job():
     def ask(number):
         try:
             return enqueue(key=f"k{number}", on_conflict="new_generation")[0]
-        except keys.Refused as error:
+        except result.Refused as error:
             return error.landed.admission, error.landed.generation
 
     for answers in zip(*race(ROUNDS, *[ask] * THREADS), strict=True):
@@ -286,7 +286,7 @@ def test_an_enqueue_behind_an_open_claim_finds_it_started(on_conflict, monkeypat
         with transaction.atomic():
             try:
                 told = land(on_conflict=on_conflict).admission
-            except keys.Refused as error:
+            except result.Refused as error:
                 told = error.landed.admission
             with second_connection("worker") as worker:
                 held = {taken[0].key: None}
@@ -315,7 +315,7 @@ def test_a_replacement_races_a_claim():
         changes = {"key": f"k{number}", "queue": f"queue-{number}", "payload": '{"args":[2],"kwargs":{}}'}
         try:
             return enqueue(on_conflict="replace", **changes)[0][0]
-        except keys.Refused as error:
+        except result.Refused as error:
             return error.landed.admission
 
     told, claims = race(ROUNDS, replace, lambda number: take(f"queue-{number}"))
@@ -432,7 +432,7 @@ def test_a_requeue_races_a_new_generation():
     def ask(number):
         try:
             return enqueue(key=f"k{number}", on_conflict="new_generation")[0][0]
-        except keys.Refused as error:
+        except result.Refused as error:
             return error.landed.admission
 
     told = race(ROUNDS, send_back, ask)
@@ -476,7 +476,7 @@ def test_a_new_generation_races_the_end_of_the_last():
         try:
             options = {"key": f"k{number}", "queue": f"queue-{number}"}
             return enqueue(on_conflict="new_generation", **options)[0]
-        except keys.Refused as error:
+        except result.Refused as error:
             return error.landed.admission, error.landed.generation
 
     told, _ = race(ROUNDS, ask, lambda number: send(report(running[number], SUCCEEDED)))

@@ -1,0 +1,106 @@
+"""Validates names, keys and notes before any SQL, so that each fits its column."""
+
+from typing import Any
+
+from django_backwave.client.payload import checked_string, logger, shown
+from django_backwave.core.bounds import (
+    KEY_LENGTH,
+    MARK_LENGTH,
+    NAME_LENGTH,
+    NOTE_LENGTH,
+    QUEUE_LENGTH,
+    SCHEMA_LENGTH,
+)
+from django_backwave.core.steps import STEP_LENGTH
+from django_backwave.core.user_input import is_plain_queue, text_in
+from django_backwave.exceptions import InvalidJob, InvalidStep
+from django_backwave.logs import warn_once
+
+
+def check_name(name: Any, where: str) -> str:
+    """Return a job name that its column can hold; raise InvalidJob for any other."""
+    return checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
+
+
+def check_done(done: object) -> bool | None:
+    """Return what a discard says of the work. A text such as "no" must not let the children run."""
+    if done is None or isinstance(done, bool):
+        return done
+    raise InvalidJob(f"done must be True, False or None, got {shown(done)}. Put any text into note.")
+
+
+def check_note(note: Any) -> str:
+    """Return an operator's note that its column can hold; raise InvalidJob for any other."""
+    remedy = "Write a sentence, or name a ticket."
+    return "" if note is None or note == "" else checked_word(note, "The note", NOTE_LENGTH, remedy)
+
+
+def check_mark(name: Any) -> str:
+    """Return a mark's name that its column can hold; raise InvalidJob for any other."""
+    return checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
+
+
+def check_step_word(word: Any, what: str) -> str:
+    """Return a word that ``steps`` can declare; raise InvalidJob for any other."""
+    text = checked_word(word, what, STEP_LENGTH, 'For example: "approved".')
+    if ":" in text or "/" in text:
+        raise InvalidJob(
+            f"{what} must have neither a colon nor a slash, got {shown(word)}. Write the word alone: only "
+            'the handler adds a suffix, as in "mail:7".'
+        )
+    return text
+
+
+def check_step_name(name: Any, what: str) -> str:
+    """Return a name that a step's mark can hold; raise InvalidStep for any other."""
+    try:
+        text = checked_word(name, f"The name of {what}", STEP_LENGTH, 'For example: "mail:1".')
+    except InvalidJob as error:
+        raise InvalidStep(str(error)) from None
+    if "/" in text:
+        raise InvalidStep(f'The name of {what} must have no slash. End it with a primary key: "mail:7".')
+    return text
+
+
+def check_key(key: Any, what: str) -> str:
+    """Return a key that its column can hold; raise InvalidJob for any other."""
+    remedy = "If it is too long, hash it in a key function."
+    return checked_word(key, what, KEY_LENGTH, remedy)
+
+
+def check_schema(name: Any, what: str) -> str:
+    """Return a schema's name that its column can hold; raise InvalidJob for any other."""
+    return checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
+
+
+def check_queue(name: Any, where: str) -> str:
+    """Return a queue name that its column can hold; raise InvalidJob for any other."""
+    return checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
+
+
+def check_new_queue(name: Any, where: str) -> str:
+    """Do what ``check_queue`` does, and warn of a name that people and ``--queue`` take for another."""
+    queue = check_queue(name, where)
+    if not is_plain_queue(queue):
+        warn_once(
+            logger,
+            "action=awkward_queue queue=%s: the name has a comma, a line break or outer spaces. It works, "
+            "but --queue also splits it at commas and trims it, and so may serve other queues. Choose a name "
+            "without them",
+            queue,
+        )
+    return queue
+
+
+def checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
+    """Return a plain string that a column of this length can hold; raise InvalidJob for any other."""
+    if not issubclass(type(value), str):
+        raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
+    if not 0 < len(value) <= longest:
+        raise InvalidJob(
+            f"{what} must have 1 to {longest} characters, got {len(value)}: {shown(value)}. {remedy}"
+        )
+    try:
+        return checked_string(text_in(value))
+    except ValueError as error:
+        raise InvalidJob(f"{what} must be plain text, got: {error}. {remedy}") from None

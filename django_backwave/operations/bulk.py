@@ -1,0 +1,223 @@
+"""The operations on all jobs that match a filter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from datetime import datetime
+from enum import Enum
+from functools import partial
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_backwave.client import placement
+from django_backwave.client.name_checks import (
+    check_done,
+    check_note,
+)
+from django_backwave.client.notes import Tag
+from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, JobState
+from django_backwave.core.user_input import Name, exact_name
+from django_backwave.operations import Matched, conditions
+from django_backwave.operations.name_input import clean_and_check_name
+
+if TYPE_CHECKING:
+    from django_backwave.store.operate.bulk import Slice
+
+
+def cancel_matching(
+    *,
+    queue: str | None = None,
+    name: str | None = None,
+    state: JobState | Collection[JobState] | None = None,
+    enqueued_before: datetime | None = None,
+    tag: Tag | None = None,
+    lane: str | None = None,
+    actor: str = "",
+    using: str | None = None,
+    before: UUID | None = None,
+    slices: int | None = None,
+) -> Matched:
+    """Cancel every job that matches all given filters, the newest first; return the counts by result.
+
+    Give at least one filter. After an interruption, call it again: cancelled jobs no longer match.
+
+    Args:
+        queue: Only jobs in this queue.
+        name: Only jobs with this job name, or with another name of that job.
+        state: Only jobs in this JobState, or in one of a list.
+        enqueued_before: Only jobs enqueued before this datetime.
+        tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
+        lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+        before: The ``before`` of an earlier answer, to continue from there.
+        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+
+    Example:
+        >>> results = [send_receipt.enqueue(order_id) for order_id in (7, 8)]
+        >>> operations.cancel_matching(queue="mail", actor="ana").counts[operations.CancelResult.CANCELLED]
+        2
+    """
+    from django_backwave.store.operate import bulk
+
+    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
+    using = placement.for_operation(using, "cancel_matching()")
+    only: bulk.Sieve = partial(conditions.of_own_lane, lane, using=using) if lane else list
+    step = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
+    for each in conditions.states(state) & TERMINAL:
+        _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
+    return _explained(_all(step, before, slices), using, queue, name)
+
+
+def requeue_matching(
+    *,
+    queue: str | None = None,
+    name: str | None = None,
+    state: JobState | Collection[JobState] | None = None,
+    enqueued_before: datetime | None = None,
+    tag: Tag | None = None,
+    lane: str | None = None,
+    error: str | None = None,
+    reset_failures: bool = True,
+    actor: str = "",
+    using: str | None = None,
+    before: UUID | None = None,
+    slices: int | None = None,
+) -> Matched:
+    """Requeue every job that matches all given filters, the last ended first; return the counts by result.
+
+    Give at least one filter. Without ``state``, cancelled and expired jobs match too, with a warning;
+    discarded jobs never do. After an interruption, call it again.
+
+    Args:
+        queue: Only jobs in this queue.
+        name: Only jobs with this job name, or with another name of that job.
+        state: Only jobs in this JobState, or in one of a list.
+        enqueued_before: Only jobs enqueued before this datetime.
+        tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
+        lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
+        reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
+        actor: Who asks. If given, the change is recorded as an Action.
+        using: The database alias. Default: the jobs' database.
+        before: The ``before`` of an earlier answer, to continue from there.
+        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+
+    Example:
+        >>> dead_letter.refresh()
+        >>> dead_letter.errors[-1].exception_class
+        <class 'ConnectionError'>
+        >>> done = operations.requeue_matching(queue="mail", error="ConnectionError", actor="ana")
+        >>> done.counts[operations.RequeueResult.REQUEUED]
+        1
+    """
+    from django_backwave.store.operate import bulk
+
+    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
+    using = placement.for_operation(using, "requeue_matching()")
+    step = partial(
+        bulk.requeue_step,
+        where,
+        state=_one(state),
+        reset_failures=reset_failures,
+        warn_of_cancelled=state is None,
+        actor=actor,
+        using=using,
+    )
+    for each in conditions.states(state) - REQUEUEABLE:
+        _warn_of_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
+    return _explained(_all(step, before, slices), using, queue, name)
+
+
+def discard_matching(
+    *,
+    queue: str | None = None,
+    name: str | None = None,
+    state: JobState | Collection[JobState] | None = None,
+    enqueued_before: datetime | None = None,
+    tag: Tag | None = None,
+    lane: str | None = None,
+    error: str | None = None,
+    note: str = "",
+    done: bool | None = None,
+    actor: str = "",
+    using: str | None = None,
+    before: UUID | None = None,
+    slices: int | None = None,
+) -> Matched:
+    """Discard every dead-lettered or quarantined job that matches all given filters; return the counts.
+
+    Give at least one filter. The job that ended last comes first. After an interruption, call it again.
+
+    Args:
+        queue: Only jobs in this queue.
+        name: Only jobs with this job name, or with another name of that job.
+        state: Only jobs in this JobState: DEAD_LETTERED or QUARANTINED.
+        enqueued_before: Only jobs enqueued before this datetime.
+        tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
+        lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
+        error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
+        note: Why the jobs are discarded; it is kept in the Action.
+        done: True if the work was done by hand, so that their children run. False cancels the children.
+            Default: cancel them, with a warning.
+        actor: Who asks, for the Action that records the change.
+        using: The database alias. Default: the jobs' database.
+        before: The ``before`` of an earlier answer, to continue from there.
+        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+
+    Example:
+        >>> done = operations.discard_matching(name=dead_letter.task.job_name, note="Sent by post")
+        >>> done.counts[operations.DiscardResult.DISCARDED]
+        1
+    """
+    from django_backwave.store.operate import bulk
+
+    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
+    if others := conditions.states(state) - GIVEN_UP:
+        raise ValueError(
+            f"state must be DEAD_LETTERED or QUARANTINED, because no other job can be discarded; got "
+            f"{min(others).name}. To stop unfinished jobs, use cancel_matching()."
+        )
+    using = placement.for_operation(using, "discard_matching()")
+    note, done = check_note(note), check_done(done)
+    step = partial(
+        bulk.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
+    )
+    return _explained(_all(step, before, slices), using, queue, name)
+
+
+def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) -> Matched:
+    counts: Counter[Enum] = Counter()
+    if slices is not None and slices < 1:  # a ``before`` of None would say that all is done
+        return Matched(counts=counts, before=before or UUID(int=2**128 - 1))
+    done = 0
+    while slices is None or done < slices:
+        made = step(before=before)
+        counts += Counter(made.results.values())
+        before = made.before
+        done += 1
+        if before is None:
+            break
+    return Matched(counts=counts, before=before)
+
+
+def _one(state: object) -> JobState | None:
+    """Return the state if only one is given, so that the others need not be searched."""
+    return state if isinstance(state, JobState) else None
+
+
+def _explained(matched: Matched, using: str, queue: str | None, name: str | None) -> Matched:
+    """Warn about a misspelt queue or job name if nothing matched."""
+    if not matched.counts and matched.before is None:
+        for kind, typed in (("queue", queue), ("name", name)):
+            if typed is not None:
+                clean_and_check_name(kind, typed, using, exact_name)
+    return matched
+
+
+def _warn_of_state(state: JobState, advice: str) -> None:
+    """Warn about a state in which the operation takes no job. Suggest no other: that could be dangerous."""
+    from django_backwave.operations import names
+
+    names.warn_if_unknown(Name(state.name, False), "state", advice)

@@ -1,0 +1,106 @@
+"""The operations on limits: set, reset and open."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from django_backwave.client import limits, placement
+from django_backwave.client.payload import shown
+from django_backwave.core.limits import Numbers
+from django_backwave.exceptions import InvalidJob
+
+
+def set_limit(
+    name: str,
+    *,
+    each: str | None = None,
+    at_once: int | None = None,
+    starts: int | None = None,
+    per: float | timedelta | None = None,
+    actor: str = "",
+    using: str | None = None,
+) -> bool:
+    """Give a limit, or one tenant of it, numbers that outlast deploys. Return whether anything changed.
+
+    A number that is left out stays as it is.
+
+    Args:
+        name: The limit's name.
+        each: One tenant, as the limit's ``each`` spells it, such as "tenant:7". Default: the whole limit.
+        at_once: How many jobs may run at a time; 0 stops all starts.
+        starts: How many jobs may start in each ``per``.
+        per: The period of ``starts``: seconds or a timedelta.
+        actor: Who asks, for the Action that records the change.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> from django_backwave import Limit
+        >>> @job(limit=Limit("crm", at_once=5))
+        ... def sync_contact(contact_id): ...
+        >>> operations.set_limit("crm", at_once=2, actor="ana")
+        True
+    """
+    from django_backwave.operations import limit_names
+    from django_backwave.store.operate import limits as store
+
+    numbers = limits.checked_numbers(at_once, starts, per, f"set_limit({shown(name)})", fewest=0)
+    if numbers == Numbers():
+        raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes numbers.")
+    using = placement.for_operation(using, "set_limit()")
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.doubts(key, using))
+    return store.set_numbers(key, numbers, keep=True, actor=actor, using=using)
+
+
+def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:
+    """Remove the numbers that ``set_limit`` has given, and return whether there were any.
+
+    Args:
+        name: The limit's name.
+        each: The tenant whose numbers to remove, such as "tenant:7". Default: the limit's own numbers.
+        actor: Who asks, for the Action that records the change.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> from django_backwave import Limit
+        >>> @job(limit=Limit("crm", at_once=5))
+        ... def sync_contact(contact_id): ...
+        >>> changed = operations.set_limit("crm", at_once=0)
+        >>> operations.reset_limit("crm", actor="ana")  # back to 5 at once
+        True
+    """
+    from django_backwave.operations import limit_names
+    from django_backwave.store.operate import limits as store
+
+    using = placement.for_operation(using, "reset_limit()")
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.if_unused(key, using))
+    return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
+
+
+def open_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:
+    """Open a limit that ``SlowDown`` has closed, and return whether it was closed.
+
+    Args:
+        name: The limit's name.
+        each: The tenant to open it for, such as "tenant:7". Default: all tenants.
+        actor: Who asks, for the Action that records the change.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> from django_backwave import Limit, SlowDown
+        >>> @job(limit=Limit("crm", at_once=5))
+        ... def sync_contact(contact_id):
+        ...     raise SlowDown(3600)
+        >>> result = sync_contact.enqueue(7)
+        >>> runs = run_jobs()
+        >>> operations.open_limit("crm", actor="ana")
+        True
+    """
+    from django_backwave.operations import limit_names
+    from django_backwave.store.operate import limits as store
+
+    using = placement.for_operation(using, "open_limit()")
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.if_unused(key, using))
+    return store.reopen(key, actor=actor, using=using)

@@ -1,0 +1,30 @@
+"""The dict in which an operation returns what it did to each job."""
+
+from contextlib import suppress
+from typing import Any
+from uuid import UUID
+
+
+class ById[Result](dict[UUID, Result]):
+    """A dict with UUIDs as keys. It also finds them by a string, which is what ``result.id`` is."""
+
+    def __getitem__(self, job_id: UUID | str) -> Result:
+        return super().__getitem__(_as_key(job_id))
+
+    def __contains__(self, job_id: object) -> bool:
+        return super().__contains__(_as_key(job_id))
+
+    def get(self, job_id: UUID | str, default: Any = None, /) -> Any:
+        """Return what was done to a job, or the default if it doesn't exist."""
+        return super().get(_as_key(job_id), default)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle a plain dict, which earlier releases can load."""
+        return dict, (dict(self),)
+
+
+def _as_key(job_id: Any) -> Any:
+    if isinstance(job_id, str):
+        with suppress(ValueError):
+            return UUID(job_id)
+    return job_id

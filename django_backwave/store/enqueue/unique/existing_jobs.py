@@ -1,0 +1,123 @@
+"""Locks and updates the keys of existing jobs, for requeues, cancels and pruning."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from datetime import datetime
+from itertools import batched, starmap
+from typing import NamedTuple
+from uuid import UUID
+
+from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
+from django_backwave.models import Job, Key
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import waiting
+from django_backwave.store.enqueue.unique import generations, key_locks, key_rows
+from django_backwave.store.enqueue.unique.key_locks import (
+    lock_skipping_locked,
+    rank,
+)
+
+
+def hold(
+    job_ids: Iterable[UUID], *, among: Collection[int] = TERMINAL, using: str, now: datetime | None = None
+) -> set[UUID]:
+    """Lock the keys of jobs, and return those jobs of them that must not be sent back.
+
+    It must not run while another generation of its key is unfinished; of several that are in the states
+    ``among`` only the newest may. For the caller's transaction, before it locks the jobs.
+    """
+    keyed = _keyed(job_ids, using)
+    if not keyed:
+        return set()
+    at = clock.read(using, now)
+    rows: dict[UUID, Key] = {}
+    for job in keyed:
+        rows.setdefault(job.key_id, job.row(at))
+    key_locks.lock(rows.values(), using)
+    busy: set[UUID] = set()
+    for batch in batched(rows.values(), key_rows.BATCH):
+        either = generations.of_keys((row.queue, row.key) for row in batch)
+        unfinished = Job.objects.using(using).filter(either, state__in=UNFINISHED)
+        busy |= {Key.id_of(queue, key or "") for queue, key in unfinished.values_list("queue", "key")}
+    refused = set()
+    for job in keyed:
+        if job.key_id in busy:
+            refused.add(job.pk)
+        elif job.state in among or job.state in UNFINISHED:  # it may have ended since that was read
+            busy.add(job.key_id)
+    return refused
+
+
+def ids_of(job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState), using: str) -> set[UUID]:
+    """Return the ids of the keys of those jobs that are in these states."""
+    jobs = Job.objects.using(using).filter(state__in=among, key__isnull=False).values_list("queue", "key")
+    found = (row for batch in batched(job_ids, 5 * key_rows.BATCH) for row in jobs.filter(pk__in=batch))
+    return {Key.id_of(queue, key or "") for queue, key in found}
+
+
+def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
+    """Lock the keys of jobs that wait to run. Call this before you lock the jobs.
+
+    An enqueue locks both, the key first, and the caller's transaction may go on to enqueue that very work.
+    """
+    ids = ids_of(job_ids, among=PENDING, using=using)
+    for batch in batched(sorted(ids, key=lambda key_id: rank(key_id, using)), key_rows.BATCH):
+        rows = Key.objects.using(using).filter(pk__in=batch).order_by("pk")
+        list(waiting(rows, using=using).values_list("pk"))
+
+
+def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Note on keys how jobs ended that are about to be deleted; return those that are to stay for now.
+
+    It waits for nobody: a key that an enqueue holds keeps its job until the next time.
+    """
+    jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False)
+    keyed = {
+        job: Key.id_of(job.queue, job.key or "")
+        for job in jobs.only("state", "cause", "queue", "key").readable()
+    }
+    free, held = lock_skipping_locked(set(keyed.values()), using)
+    leaving = []
+    for job, key_id in keyed.items():
+        row = free.get(key_id)
+        if row is not None and row.job_id == job.pk:
+            row.settled_as = generations.state_of_work(job).value
+            leaving.append(row)
+    Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=key_rows.BATCH)
+    return {job.pk for job, key_id in keyed.items() if key_id in held}
+
+
+class _Keyed(NamedTuple):
+    """A job with a key."""
+
+    pk: UUID
+    state: int
+    queue: str
+    key: str
+    name: str
+    generation: int
+    enqueued_at: datetime
+
+    @property
+    def key_id(self) -> UUID:
+        return Key.id_of(self.queue, self.key)
+
+    def row(self, at: datetime) -> Key:
+        """Return a row for its key, in case somebody has deleted that row by hand."""
+        return Key(
+            id=self.key_id,
+            queue=self.queue,
+            key=self.key,
+            name=self.name,
+            generation=self.generation,
+            job_id=self.pk,
+            enqueued_at=self.enqueued_at,
+            used_at=at,
+        )
+
+
+def _keyed(job_ids: Iterable[UUID], using: str) -> list[_Keyed]:
+    """Return those of the jobs that have a key, newest generation first."""
+    jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False).order_by("-generation")
+    return list(starmap(_Keyed, jobs.values_list(*_Keyed._fields)))

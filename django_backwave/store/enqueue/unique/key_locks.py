@@ -1,0 +1,117 @@
+"""Locks the rows of keys, in the order that ``keys.py`` describes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from itertools import batched, starmap
+from typing import Any
+from uuid import UUID
+
+from django.db import connections
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.work import NewJob
+from django_backwave.models import Key
+from django_backwave.store.database import clock, compiled, held_keys
+from django_backwave.store.database.compiled import Statement, inserting
+from django_backwave.store.database.locking import skip_locked
+from django_backwave.store.database.upsert import upsert
+from django_backwave.store.enqueue.unique import key_owners, key_rows
+from django_backwave.store.enqueue.unique.key_rows import (
+    first_generation_values,
+    intent_of,
+)
+
+
+def lock_final_keys(
+    jobs: Sequence[NewJob], using: str, now: datetime | None
+) -> tuple[Sequence[NewJob], list[Key], datetime]:
+    """Do what ``_locked_rows`` does, and return the jobs too, with longer keys where needed."""
+    rows, at = _locked_rows(jobs, using, now)
+    if moved := key_owners.told_apart(jobs, rows, at, using):
+        jobs, rows = moved, _locked_rows(moved, using, at)[0]
+    if moved := key_owners.routed_apart(jobs, rows, using):
+        jobs, rows = moved, _locked_rows(moved, using, at)[0]
+    return jobs, rows, at
+
+
+def _locked_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> tuple[list[Key], datetime]:
+    """Insert or lock the row of each key; return the rows, and the time of this enqueue.
+
+    A row made now carries the first job that asked for it.
+    """
+    firsts: dict[UUID, NewJob] = {}
+    for job in jobs:
+        firsts.setdefault(Key.id_of(job.queue, intent_of(job).key), job)
+    if len(jobs) == 1 and connections[using].features.can_return_columns_from_insert:
+        [(key_id, job)] = firsts.items()
+        rows = list(
+            starmap(
+                Key,
+                _lock_one(first_generation_values(key_id, job, clock.for_insert(using, now)), using=using),
+            )
+        )
+        held_keys.note(firsts, using=using)
+        at = to_utc(rows[0].used_at)
+    else:
+        at = clock.read(using, now)
+        lock((Key(**first_generation_values(key_id, job, at)) for key_id, job in firsts.items()), using)
+        rows = [
+            row
+            for ids in batched(firsts, key_rows.BATCH)
+            for row in Key.objects.using(using).filter(pk__in=ids)
+        ]
+    for row in rows:  # the id decides, whatever somebody has written into the texts
+        row.queue, row.key = firsts[row.pk].queue, intent_of(firsts[row.pk]).key
+    return rows, at
+
+
+@compiled.once
+def _lock_one(values: dict[str, Any], *, using: str) -> Statement:
+    """Do what ``lock`` does with one row, and return the row that is there."""
+    names = [field.name for field in Key._meta.concrete_fields]
+    return inserting([Key(**values)], or_update=["used_at"], returning=names, using=using)
+
+
+def lock(rows: Iterable[Key], using: str) -> None:
+    """Insert rows in the order of their ids; where there is one already, lock it and say that it was used.
+
+    A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
+    other unique index MySQL would lock a gap, and block other keys.
+    """
+    rows = sorted(rows, key=lambda row: rank(row.pk, using))
+    upsert(Key, rows, ["used_at"], using=using)
+    held_keys.note((row.pk for row in rows), using=using)
+
+
+def rank(key_id: UUID, using: str) -> bytes:
+    """Return what ids of keys are sorted by, so that all are locked in the order of the database's index."""
+    raw, connection = key_id.bytes, connections[using]
+    if connection.vendor == "mysql" and connection.features.has_native_uuid_field:
+        return raw[10:] + raw[8:10] + raw[6:8] + raw[4:6] + raw[:4]  # MariaDB begins at the end
+    return raw
+
+
+def held_by_others(jobs: Iterable[NewJob], *, using: str) -> set[UUID]:
+    """Lock the existing keys of new jobs without waiting; return the jobs whose key somebody else holds."""
+    key_ids = {job.id: Key.id_of(job.queue, job.key) for job in jobs if job.key is not None}
+    _, held = lock_skipping_locked(set(key_ids.values()), using)
+    return {job_id for job_id, key_id in key_ids.items() if key_id in held}
+
+
+def may_pass_on(job_id: UUID, queue: str, key: str, *, using: str) -> bool:
+    """Lock a key without waiting, and return whether that has worked and this job is its newest."""
+    free, _ = lock_skipping_locked({Key.id_of(queue, key)}, using)
+    return any(row.job_id == job_id for row in free.values())
+
+
+def lock_skipping_locked(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUID]]:
+    """Lock the keys that nobody holds; return their rows, and the ids of the other keys that exist."""
+    free: dict[UUID, Key] = {}
+    held: set[UUID] = set()
+    for batch in batched(sorted(key_ids), key_rows.BATCH):
+        rows = Key.objects.using(using).filter(pk__in=batch).only("job_id").readable()
+        free |= {row.pk: row for row in skip_locked(rows.order_by("pk"), using=using)}
+        held |= set(rows.values_list("pk", flat=True)) - free.keys()
+    return free, held

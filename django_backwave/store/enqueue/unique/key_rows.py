@@ -1,0 +1,86 @@
+"""Builds and updates the rows of ``Key``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django_backwave.base.timestamps import to_utc
+from django_backwave.core.keys import (
+    LASTING,
+    Intent,
+    Window,
+)
+from django_backwave.core.work import NewJob
+from django_backwave.models import Key
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, updating
+from django_backwave.store.enqueue.unique import key_owners
+
+#: Keys per statement.
+BATCH = 400
+
+
+def first_generation_values(key_id: UUID, job: NewJob, at: clock.When) -> dict[str, Any]:
+    """Return the row of a key whose first generation is this job."""
+    intent = intent_of(job)
+    return {
+        "id": key_id,
+        "queue": job.queue,
+        "key": intent.key,
+        "name": job.name,
+        "generation": 1,
+        "job_id": job.id,
+        "enqueued_at": at,
+        "forget_at": window_end(intent.window, at),
+        "used_at": at,
+        "occurrence": occurrence_of(intent),
+        "written_at": at,
+        "owner": key_owners.owner_to_store(intent),
+    }
+
+
+def occurrence_of(intent: Intent) -> datetime | None:
+    return intent.occurrence and to_utc(intent.occurrence)
+
+
+def window_end(window: Window | float, start: Any) -> Any:
+    """Return when a key may be forgotten whose last generation began at a ``clock.When``; None: never."""
+    if window in LASTING:
+        return None
+    return start if isinstance(window, Window) else start + clock.span(window)
+
+
+def is_just_inserted(row: Key, own: Collection[UUID], at: datetime) -> bool:
+    """Whether this enqueue has inserted a row. ``own``: the ids of its jobs."""
+    # The instant tells it from one that an earlier call with the same ids has left.
+    return row.job_id in own and to_utc(row.enqueued_at) == at
+
+
+@compiled.once
+def update_key(key_id: UUID, values: dict[str, Any], *, using: str) -> Statement:
+    return updating(Key.objects.using(using).filter(pk=key_id), **values)
+
+
+#: The columns of a key that an enqueue may change.
+MUTABLE_COLUMNS = (
+    "name",
+    "generation",
+    "job_id",
+    "enqueued_at",
+    "forget_at",
+    "settled_as",
+    "occurrence",
+    "written_at",
+    "written_by",
+    "owner",
+    "supersedes",
+)
+
+
+def intent_of(job: NewJob) -> Intent:
+    if job.intent is None:
+        raise ValueError(f"job {job.id} has no key, and this function needs one")
+    return job.intent
