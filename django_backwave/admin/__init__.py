@@ -1,4 +1,4 @@
-"""The Django admin. Importing it registers the pages."""
+"""The Django admin pages. Importing this package registers their ModelAdmins."""
 
 from django_backwave.admin.actions import ActionAdmin
 from django_backwave.admin.jobs.views import JobAdmin

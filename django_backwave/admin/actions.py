@@ -1,4 +1,4 @@
-"""The list of operators' actions, which outlive their jobs."""
+"""The admin list of operator actions. These records are kept after their jobs are pruned."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -34,37 +34,37 @@ class ActionAdmin(ListedAdmin):
     search_column = "job_id"
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Add whether this user may follow a link to the job."""
+        """Set ``may_link_job`` on each row: whether it has a job that this user may view."""
         super().prepare(request, rows)
         may_view_jobs = request.user.has_perm("django_backwave.view_job")
         for row in rows:
-            row.linked = may_view_jobs and row.job_id is not None
+            row.may_link_job = may_view_jobs and row.job_id is not None
 
     def leads_to(self, object_id: str) -> str:
-        """Lead to the list: it shows all there is of an action."""
+        """Return the list's URL, because an action has no detail page."""
         return address("action_changelist", site=self.admin_site.name)
 
     @admin.display(description=_("at"))
     def when(self, action: Any) -> SafeString:
-        """When it was done."""
+        """The time of the action."""
         return display.when(action.at, action.read_at)
 
     @admin.display(description=_("actor"))
     def who(self, action: Action) -> str:
-        """Who did it: a user's key and name."""
+        """The actor: a user's name and primary key."""
         return str(action.actor)
 
     @admin.display(description=_("action"))
     def what(self, action: Action) -> str:
-        """The operation."""
+        """The translated name of the operation."""
         return detail_page.verb(action)
 
     @admin.display(description=_("job, queue or name"))
     def job(self, action: Any) -> SafeString | str:
-        """The job, queue, job name or schedule."""
+        """The action's target: a job, queue, job name or schedule."""
         if action.job_id is None:
             return action.queue or action.name or action.schedule or NOTHING
-        url = address("job_change", action.job_id, site=self.admin_site.name) if action.linked else ""
+        url = address("job_change", action.job_id, site=self.admin_site.name) if action.may_link_job else ""
         return linked(url, format_html("<code>{}</code>", action.job_id))
 
     @admin.display(description=_("result"))

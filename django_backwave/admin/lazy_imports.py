@@ -1,8 +1,8 @@
-"""Stand-ins for the modules that only a request to the admin needs.
+"""Lazy imports for the modules that only admin requests need.
 
-Every process of a project imports the ModelAdmins and their filters, and most never show one of our pages.
-So those modules import the rest under ``TYPE_CHECKING``, and else take a stand-in from here. They must not
-use it while they load or in ``get_urls()``.
+Every process of a project imports the ModelAdmins and their filters, but most never serve an admin page.
+To keep startup fast, those modules import their other dependencies under ``TYPE_CHECKING``, and use a
+``lazy_module`` at run time. They must not access a lazy module at import time or in ``get_urls()``.
 """
 
 from functools import cache
@@ -12,8 +12,8 @@ from typing import Any
 _loaded = cache(import_module)
 
 
-class later:  # noqa: N801 - it is used as a function is
-    """Stands for a module of this package, and loads it at its first use."""
+class later:  # noqa: N801 - callers use it like a function
+    """A proxy for a module of this package. The first attribute access imports the module."""
 
     def __init__(self, path: str) -> None:
         self._path = f"django_backwave.{path}"

@@ -1,4 +1,4 @@
-"""The pages of limits: who holds places, who waits, and the operators' numbers."""
+"""The admin pages for limits: running jobs, waiting jobs, and operator overrides."""
 
 from __future__ import annotations
 
@@ -51,21 +51,21 @@ else:
     operations = later("admin.jobs.operations")
     pending_jobs = later("store.common.pending_jobs")
 
-#: The rows of each table on a limit's page.
+#: The number of rows in each table on a limit's page.
 SHOWN = 20
 
 _GATE = (_("Running"), _("Pace"), _("Closed until"), _("Waiting"))
 
 
 class NumbersForm(forms.Form):
-    """An operator's numbers. An empty field goes back to the code's."""
+    """Overrides a limit's numbers. An empty field restores the value declared in code."""
 
     at_once = WholeField(label=_("At once"), required=False)
     starts = WholeField(label=_("Starts"), required=False)
     per = FractionField(label=_("Per seconds"), required=False)
 
     def clean(self) -> None:
-        """Check them as ``operations.set_limit`` does."""
+        """Validate the numbers in the same way as ``operations.set_limit``."""
         at_once, starts, per = map(self.cleaned_data.get, core_limits.Numbers._fields)
         try:
             self.numbers = client_limits.checked_numbers(at_once, starts, per, "This limit", fewest=0)
@@ -75,7 +75,7 @@ class NumbersForm(forms.Form):
 
 @admin.register(Limit)
 class LimitAdmin(ReadOnlyAdmin):
-    """Lists limits. Each has a page, and so has each tenant of one that counts for each."""
+    """Lists limits. Each limit has a detail page, and so does each tenant of a limit with ``each``."""
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show all limits."""
@@ -84,7 +84,7 @@ class LimitAdmin(ReadOnlyAdmin):
         using = jobs_database()
         at, rules = clock.read(using), {rule.key: rule for rule in limit_reads.rules(using=using)}
         lanes = limit_reads.waiting_by_limit(at, using=using)
-        waiting = Counter({name: sum(count for *_names, count in its) for name, its in lanes.items()})
+        waiting = Counter({name: sum(count for *_names, count in rows) for name, rows in lanes.items()})
         gates = limit_reads.gates(rules, at, using=using)
         running = Counter(
             map(core_limits.limit_of, limit_reads.held(using=using).values_list("gate", flat=True))
@@ -105,7 +105,7 @@ class LimitAdmin(ReadOnlyAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> Any:
-        """Show a limit or a tenant, and carry out its buttons."""
+        """Show a limit or one of its tenants, and handle the page's buttons on POST."""
         posted = request.method == "POST"
         if (
             object_id is None
@@ -179,36 +179,35 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def _together_with(self, gate: core_limits.Gate) -> list[tuple[Any, Any]]:
-        """Return a fact with the other limits of its jobs, which may be what holds them."""
+        """Return a row that lists the other limits on the same jobs, since one of them may be blocking."""
         using, name = jobs_database(), core_limits.limit_of(gate.row.key)
-        names = {
-            each for its in limit_reads.limits_of_jobs(using=using).values() if name in its for each in its
-        }
+        limit_sets = limit_reads.limits_of_jobs(using=using).values()
+        names = {each for limits in limit_sets if name in limits for each in limits}
         others = limit_reads.gates(sorted(names - {name}), gate.at, using=using)
         shown = (
-            (self._link(each), "" if its.row.each or its.room(1) else display.badge(_("shut now"), "warn"))
-            for each, its in others.items()
+            (self._link(key), "" if other.row.each or other.room(1) else display.badge(_("shut now"), "warn"))
+            for key, other in others.items()
         )
         return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
 
     def _tenants(self, gate: core_limits.Gate, lanes: list[tuple[str, str, int]]) -> Table:
-        """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
+        """Return a table of the tenants with the most waiting jobs, plus closed and overridden tenants."""
         using, waiting = jobs_database(), Counter[str]()
         for lane, _queue, count in lanes:
             waiting[core_limits.lane_of(gate.row.key, core_limits.tenant_of(lane))] += count
         special = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False) | Q(closed_until__gt=gate.at)
-        own = (
+        special_tenants = (
             Limit.objects.using(using)
             .filter(limit_gates.under(gate.row.key, "key"), special)
             .exclude(pk=gate.row.key)
         )
         keys = [
             *dict(waiting.most_common(SHOWN)),
-            *own.order_by("pk").values_list("pk", flat=True)[: 10 * SHOWN],
+            *special_tenants.order_by("pk").values_list("pk", flat=True)[: 10 * SHOWN],
         ]
         rows = [
-            (self._link(lane), *_cells(its, its.held), f"{waiting[lane]:,}")
-            for lane, its in limit_reads.gates(keys, gate.at, using=using).items()
+            (self._link(lane), *_cells(tenant_gate, tenant_gate.held), f"{waiting[lane]:,}")
+            for lane, tenant_gate in limit_reads.gates(keys, gate.at, using=using).items()
         ]
         return Table(_("Tenants"), dict.fromkeys((_("Lane"), *_GATE), TEXT), rows)
 
@@ -239,7 +238,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
 
 def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
-    """Return the key of a tenant that somebody has typed, and tell them what is doubtful about it."""
+    """Return the key for a tenant name that the user typed, or None if invalid. Shows any warnings."""
     try:
         key = limit_names.key_of(limit, tenant, jobs_database())
         _warn(request, key)
@@ -250,7 +249,7 @@ def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
 
 
 def _warn(request: HttpRequest, key: str) -> None:
-    """Show the doubts about a key. Raises InvalidJob for a tenant that no job can have."""
+    """Show the warnings about a limit key. Raises InvalidJob for a tenant that no job can have."""
     doubts = dict(limit_names.doubts(key, jobs_database()))
     if limit_names.IMPOSSIBLE in doubts:
         raise InvalidJob(doubts[limit_names.IMPOSSIBLE])
@@ -259,7 +258,7 @@ def _warn(request: HttpRequest, key: str) -> None:
 
 
 def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:
-    """Return whether the button changed anything, or None if the form has errors."""
+    """Apply the pressed button. Return whether anything changed, or None if the form has errors."""
     actor, using = operations.actor_of(request), jobs_database()
     if "_open" in request.POST:
         return limit_store.reopen(key, actor=actor, using=using)

@@ -1,4 +1,4 @@
-"""The messages that wait in sequences. Deleting one lets those behind it go on."""
+"""The admin list of unsent messages in sequences. Deleting a message unblocks the ones behind it."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -31,7 +31,7 @@ else:
     sequence_store = later("amqp.store.message_sequences")
     sequences = later("amqp.sequences")
 
-#: The characters of a body that the list shows.
+#: How many characters of a message body the list shows.
 SHOWN = 200
 
 
@@ -53,26 +53,26 @@ class OutgoingAdmin(ListedAdmin):
     ordering = ("pk",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Read messages only for those who may see them."""
+        """Load message contents only for users with the ``view_payload`` permission."""
         rows = super().get_queryset(request)
         return rows if request.user.has_perm(VIEW_PAYLOAD) else rows.defer("message")
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
-        """Return the way in the order of sending."""
+        """Page in sending order."""
         return Walk(descending=False, tracks=(Q(sequence=values["sequence"]) if values["sequence"] else Q(),))
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Add whether this user may read messages."""
+        """Set ``readable`` on each row: whether this user may see the message's contents."""
         super().prepare(request, rows)
         for row in rows:
             row.readable = request.user.has_perm(VIEW_PAYLOAD)
 
     def leads_to(self, object_id: str) -> str:
-        """Lead to the list."""
+        """Return the list's URL, because a message has no detail page."""
         return address("outgoing_changelist", site=self.admin_site.name)
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Allow it, because a message that can never be sent would hold its sequence for ever."""
+        """Allow deletion by permission, because an unsendable message would block its sequence forever."""
         return request.user.has_perm("django_backwave.delete_outgoing")
 
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
@@ -82,7 +82,7 @@ class OutgoingAdmin(ListedAdmin):
         )
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-        """Discard the ticked messages."""
+        """Discard the selected messages."""
         numbers = list(queryset.values_list("pk", flat=True))
         sequence_store.discard(
             numbers, sequences.flush_of, actor=operations.actor_of(request), using=jobs_database()
@@ -95,25 +95,24 @@ class OutgoingAdmin(ListedAdmin):
 
     @admin.display(description=_("published"))
     def published(self, row: Any) -> SafeString:
-        """When the application published it."""
+        """When the application published the message."""
         return display.when(row.created_at, row.read_at)
 
     @admin.display(description=_("message"))
     def message_column(self, row: Any) -> SafeString:
-        """Where it goes, and the beginning of its body."""
+        """The exchange and routing key, and the start of the body."""
         if not row.readable:
             return display.hidden("view_payload")
         fields = row.message if isinstance(row.message, dict) else {}
-        body = Truncator(
-            "base64: " * bool(fields.get("base64")) + str(fields.get("body", row.message))
-        ).chars(SHOWN)
+        prefix = "base64: " if fields.get("base64") else ""
+        body = Truncator(prefix + str(fields.get("body", row.message))).chars(SHOWN)
         return display.two_lines(
             f"{fields.get('exchange') or '(default)'} → {fields.get('routing_key')}", body
         )
 
     @admin.display(description=_("last attempt"))
     def refusal_column(self, row: Any) -> SafeString | str:
-        """Why it was not sent."""
+        """The error from the last attempt to send the message."""
         if not row.refusal:
             return NOTHING
         words = row.refusal.partition(": ")[2] if row.readable else ""

@@ -1,6 +1,6 @@
 """One admin site for each shard, and for each other database with an outbox or inbox.
 
-The database is in the address and not in the session, so a second tab can't act on the wrong one.
+The database is part of the URL, not of the session, so a second browser tab can't act on the wrong one.
 """
 
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
     """Return a site for each alias in ``SHARDS`` and ``OTHER_DATABASES``, for ``include()``.
 
     Args:
-        site: The project's admin site. Its login, its checks and its ModelAdmins hold for the new sites.
+        site: The project's admin site. The new sites share its login, permission checks and ModelAdmins.
     """
     return [
         path(f"{databases.slug(alias)}/", DatabaseSite(site, alias).urls)
@@ -41,14 +41,14 @@ def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
 
 
 class DatabaseSite(admin.AdminSite):
-    """The main site's pages of this app, for one database. It has no login of its own."""
+    """A copy of the main site's BackWave pages for one database. It uses the main site's login."""
 
     def __init__(self, main: admin.AdminSite, alias: str) -> None:
         super().__init__(databases.site_name(main, alias))
         self.backwave_main, self.alias = main, alias
         self.app_index_template = main.app_index_template
         self.empty_value_display = main.empty_value_display
-        for name in ("_actions", "_global_actions"):  # what the project has disabled stays so
+        for name in ("_actions", "_global_actions"):  # actions that the project disabled stay disabled
             setattr(self, name, getattr(main, name))
         for model, page in main._registry.items():
             if model._meta.app_label == _APP and databases.has_page(alias, str(model._meta.model_name)):
@@ -56,16 +56,16 @@ class DatabaseSite(admin.AdminSite):
                 self._registry[model].admin_site = self
 
     def check(self, app_configs: Any) -> list[Any]:
-        """Leave it to the main site, which has the same pages."""
+        """Skip system checks, because the main site already checks the same ModelAdmins."""
         return []
 
     def has_permission(self, request: HttpRequest) -> bool:
-        """Ask the main site."""
+        """Delegate the permission check to the main site."""
         with outside():
             return self.backwave_main.has_permission(request)
 
     def each_context(self, request: HttpRequest) -> dict[str, Any]:
-        """Take the main site's, which a theme needs, and name the database."""
+        """Return the main site's context, which themes need, with this database's name as the title."""
         with outside():
             context = self.backwave_main.each_context(request)
         name = _("Jobs in %(database)s") % {"database": self.alias}
@@ -77,7 +77,7 @@ class DatabaseSite(admin.AdminSite):
         }
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
-        """Let the main site admit the user, and then run the view and its template on this database."""
+        """Wrap a view: the main site checks access, then the view and its template use this database."""
 
         @wraps(view)
         def on_database(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
@@ -92,7 +92,7 @@ class DatabaseSite(admin.AdminSite):
         return self.backwave_main.admin_view(on_database, cacheable)
 
     def get_urls(self) -> list[Any]:
-        """Return this app's pages. Any other address, the login above all, leads to the main site."""
+        """Return this app's URLs. Every other URL, including the login, redirects to the main site."""
         return [
             path("", self.admin_view(self._home), name="index"),
             re_path(rf"^(?P<app_label>{_APP})/$", self.admin_view(self.app_index), name="app_list"),
@@ -119,7 +119,7 @@ class DatabaseSite(admin.AdminSite):
         return HttpResponseRedirect(f"{url}?{query}" if query else url, preserve_request=True)
 
     def _finished(self, response: Any) -> Any:
-        """Keep what Django does after the view on this database."""
+        """Make template rendering and streaming, which Django does after the view, use this database too."""
         if isinstance(response, SimpleTemplateResponse):
             response.render()
         elif response.streaming and not response.is_async:
@@ -138,5 +138,5 @@ class DatabaseSite(admin.AdminSite):
         page = unavailable.page(request, self, self.alias, error)
         connection = connections[self.alias]
         if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
-            connection.set_rollback(True)  # as the error would have done
+            connection.set_rollback(True)  # the error is caught, so Django would otherwise commit
         return page

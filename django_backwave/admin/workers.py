@@ -27,7 +27,7 @@ else:
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    """Lists workers, the last heard of first."""
+    """Lists workers, the most recently seen first."""
 
     list_display = ("name_column", "life", "serves", "names_count", "concurrency_column", "started")
     list_display_links = ("name_column",)
@@ -46,19 +46,19 @@ class WorkerAdmin(ReadOnlyAdmin):
     )
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """All of them."""
+        """Make every field read-only."""
         return self.fields
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
-        """Return the way along the index of when workers were seen."""
+        """Page along the index on ``seen_at``."""
         return Walk(key="seen_at")
 
     def walk_labels(self, walk: Walk) -> tuple[str, str]:
-        """Return what leads on: it goes by when they were seen."""
+        """Return labels for the page links that match the order by ``seen_at``."""
         return _("Seen later"), _("Seen earlier")
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Add the time at which the row was read."""
+        """Return the worker with ``read_at`` set, which the columns need."""
         worker = super().get_object(request, object_id, from_field)
         if worker is not None:
             self.prepare(request, [worker])
@@ -66,40 +66,40 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("name"))
     def name_column(self, worker: Worker) -> SafeString:
-        """The worker's name, which says host and process."""
+        """The worker's name, which includes its host and process id."""
         return format_html("<code>{}</code>", worker.name)
 
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
-        """Whether it is alive, and when it was last heard of."""
+        """Whether the worker is alive or silent, and when it was last seen."""
         alive = seconds_between(worker.seen_at, worker.read_at) < lookups.SILENCE
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
         return display.two_lines(state, display.relative(worker.seen_at, worker.read_at))
 
     @admin.display(description=gettext_lazy("queues"))
     def serves(self, worker: Worker) -> SafeString | str:
-        """The first queues that it serves."""
+        """The first three queues that the worker serves."""
         return _queues(worker, most=3)
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_list(self, worker: Worker) -> SafeString | str:
-        """The queues that it serves."""
+        """The queues that the worker serves."""
         return _queues(worker, most=1000)
 
     @admin.display(description=gettext_lazy("job names"))
     def names_count(self, worker: Worker) -> str:
-        """How many job names it serves."""
+        """How many job names the worker serves."""
         count = len(worker.names)
         return ngettext("%(count)d name", "%(count)d names", count) % {"count": count}
 
     @admin.display(description=gettext_lazy("job names served"))
     def names_list(self, worker: Worker) -> SafeString | str:
-        """The job names that it serves."""
+        """The job names that the worker serves."""
         return display.listed(worker.names, most=1000)
 
     @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
-        """How many jobs it runs at the same time."""
+        """How many jobs the worker can run concurrently."""
         return worker.concurrency
 
     @admin.display(description=gettext_lazy("started"))
@@ -109,7 +109,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("leases"))
     def leases_link(self, worker: Worker) -> SafeString:
-        """A link to what it holds."""
+        """A link to the list of the worker's leases."""
         url = address("lease_changelist", site=self.admin_site.name, query={"worker": worker.name})
         return linked(url, _("Show its leases"))
 

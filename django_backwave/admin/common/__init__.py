@@ -1,4 +1,4 @@
-"""What several pages use. Start at ``base.py``, which has the base class of all of them.
+"""Code shared by several admin pages. Start at ``base.py``, which has their base class.
 
 - Lists: ``changelist.py``, ``paging.py``, ``filters.py``, ``search.py`` and ``empty_list_hints.py``.
 - Output: ``display.py``, ``links.py``, ``table.py`` and ``queue_table.py``.

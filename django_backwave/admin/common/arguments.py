@@ -1,4 +1,4 @@
-"""Form fields for a job's arguments, and the form that a handler's signature gives."""
+"""Form fields for a job's arguments, and a form that is built from a handler's signature."""
 
 import json
 import re
@@ -35,12 +35,12 @@ from django_backwave.exceptions import InvalidJob
 
 WITH_TAGS = _('JSON, in which a tag such as {"$date": "2026-03-01"} stands for another kind of value')
 
-#: Stands for an argument that a call leaves out.
+#: Sentinel for an argument that the call omits.
 _ABSENT: Any = object()
 
 
 def _instant(text: str) -> Any:
-    if re.search(r"[ T]\d\d(:?\d\d)?[.,]", text):  # Python would take the rest for a part of a second
+    if re.search(r"[ T]\d\d(:?\d\d)?[.,]", text):  # Python would read "14.30" as 14:00:00.30
         raise ValidationError(_("Write the time with a colon, as in 14:30."))
     return forms.DateTimeField(input_formats=[]).clean(text)
 
@@ -51,7 +51,7 @@ def _duration(text: str) -> Any:
     return forms.DurationField().clean(text)
 
 
-#: What reads each class, and an example. Other orders of day and month can be read in two ways.
+#: The parser and an example for each type. Dates must be year-first, because other orders are ambiguous.
 _SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
     int: (WholeField().clean, "4711"),
     float: (FractionField().clean, "19.95"),
@@ -65,7 +65,7 @@ _SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
 
 _OPTIONAL = re.compile(r"\bNone$|^None\b|^(\w+\.)?Optional\[")
 
-#: Python's words, outside of strings, and how JSON spells them.
+#: Matches strings (left unchanged) and Python's True, False and None, which are converted to JSON.
 _WORDS = re.compile(r'"(?:[^"\\]|\\.)*+"?|\b(?:True|False|None)\b')
 _IN_JSON = {"True": "true", "False": "false", "None": "null"}
 
@@ -77,7 +77,7 @@ _ANY_CALL = Signature(
 
 
 class JSONField(forms.CharField):
-    """JSON. If the example is a list or a dict, it must be one too, and empty means an empty one."""
+    """A JSON field. If ``example`` is a list or dict, the value must be too, and blank means an empty one."""
 
     def __init__(self, label: Any, example: list[Any] | dict[str, Any] | str) -> None:
         self._kind, self._example = type(example), json.dumps(example)
@@ -90,7 +90,7 @@ class JSONField(forms.CharField):
         text = _WORDS.sub(lambda found: _IN_JSON.get(found[0], found[0]), text)
         try:
             parsed = json.loads(text) if text else self._kind()
-            escaped(parsed)  # fails for what is nested too deep for the code behind this form
+            escaped(parsed)  # raises RecursionError now, if the value is too deep for the enqueue
         except RecursionError:
             raise ValidationError(_("This is nested too deeply.")) from None
         except ValueError as error:
@@ -102,29 +102,32 @@ class JSONField(forms.CharField):
 
 
 class ArgumentField(forms.CharField):
-    """One parameter. Unless its text is edited, it gives the ``stored`` value itself, which loses nothing."""
+    """The field for one handler parameter.
+
+    If the text is not edited, the field returns the ``stored`` value itself, so no precision or type is lost.
+    """
 
     def __init__(self, task: BackWaveTask, parameter: Parameter, shape: Shape, stored: Any) -> None:
-        is_rest = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         has_default = parameter.default is not parameter.empty
         super().__init__(label=str(parameter.replace(default=parameter.empty)).split(":")[0], required=False)
         is_optional = parameter.default is None or _OPTIONAL.search(str(parameter.annotation))
-        self._is_optional = bool(is_optional) and not is_rest
+        self._is_optional = bool(is_optional) and not is_variadic
         takes_none = self._is_optional and not has_default
         if parameter.annotation is parameter.empty and has_default:
             shape = _shape_of_default(task, parameter.default, stored)
         shape.takes_none |= self._is_optional
         self.is_typed = bool(kinds := shape.all_kinds()) and not kinds & {object, Any, list, dict}
         self._stored, self._empty = stored, None if takes_none else _ABSENT
-        is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may hand the argument in
-        self._needed = not (is_rest or has_default or takes_none or is_decorated)
+        is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may supply the argument
+        self._needed = not (is_variadic or has_default or takes_none or is_decorated)
         self._blank = _("default") if has_default else ""
-        if stored is None or stored == "":  # an empty field that isn't edited passes this again
+        if stored is None or stored == "":  # left blank, the field passes the stored value again
             self._blank = json.dumps(stored)
         self.initial = ""
         self._read: Callable[[str], Any] = str
         self._literals = shape.literals if shape.kinds == set(map(type, shape.literals)) else []
-        if (kind := None if is_rest else _plain_kind(task, shape)) is None:
+        if (kind := None if is_variadic else _plain_kind(task, shape)) is None:
             self._as_json(task, parameter, shape)
         else:
             self._as_plain(task, kind)
@@ -132,7 +135,7 @@ class ArgumentField(forms.CharField):
 
     def _as_plain(self, task: BackWaveTask, kind: type) -> None:
         value = None
-        with suppress(InvalidJob):  # the enqueue will say what is wrong with it
+        with suppress(InvalidJob):  # the enqueue will report the invalid stored value
             value = None if self._stored is _ABSENT else Reader(task, lambda row: row).value(self._stored)
         self.initial = "" if value is None else str(value)
         if kind is bool:
@@ -157,7 +160,7 @@ class ArgumentField(forms.CharField):
         self.initial = next((name for name, each in members.items() if each == value), self.initial)
         labels = {name: getattr(each, "label", name) for name, each in members.items()}
         offered = {"": self._blank} | labels
-        offered.setdefault(self.initial, self.initial)  # or the browser would choose another value
+        offered.setdefault(self.initial, self.initial)  # otherwise the browser would preselect another value
         self.widget = forms.Select(choices=list(offered.items()))
         self._read = lambda text: members[forms.ChoiceField(choices=labels).clean(text)]
 
@@ -184,9 +187,9 @@ class ArgumentField(forms.CharField):
         if self._stored is not _ABSENT:
             shown = self._stored if task.json_only else escaped(self._stored)
             self.initial = json.dumps(shown, ensure_ascii=False)
-        is_rest = parameter.kind in examples
+        is_variadic = parameter.kind in examples
         self._read = partial(
-            _json, field, shape, reads_tags=not task.json_only, needs_tags=needs_tags, is_rest=is_rest
+            _json, field, shape, reads_tags=not task.json_only, needs_tags=needs_tags, is_variadic=is_variadic
         )
 
     def has_changed(self, initial: Any, data: Any) -> bool:
@@ -194,7 +197,7 @@ class ArgumentField(forms.CharField):
         return _lines(data or "") != _lines(self.initial)
 
     def clean(self, value: Any) -> Any:
-        """Return the argument."""
+        """Return the argument's value, or ``_OMITTED`` to leave it out of the call."""
         if self._stored is not _ABSENT and not self.has_changed(self.initial, value):
             return self._stored
         if text := _lines(super().clean(value)):
@@ -211,7 +214,7 @@ class ArgumentField(forms.CharField):
 
 
 class CallForm(forms.Form):
-    """A field for each parameter of a handler. A valid form has its ``call``."""
+    """A form with a field for each parameter of a handler. Validation sets ``call``."""
 
     token = forms.UUIDField(widget=forms.HiddenInput)
 
@@ -223,7 +226,7 @@ class CallForm(forms.Form):
         if before is not None:
             try:
                 stored = signature.bind(*before.args, **before.kwargs).arguments
-            except TypeError:  # the handler has changed, or a decorator hands arguments in
+            except TypeError:  # the handler's signature has changed, or a decorator supplies arguments
                 signature, shapes, stored = _ANY_CALL, {}, before._asdict()
         self._before, self._parameters = before, signature.parameters
         for name, each in self._parameters.items():
@@ -232,7 +235,7 @@ class CallForm(forms.Form):
             self.fields[f"arg_{name}"] = ArgumentField(task, each, shapes.get(name, Shape()), value)
 
     def clean(self) -> None:
-        """Keep the call as it was, unless a field is edited."""
+        """Set ``call`` from the fields, or to the original call if no field was edited."""
         if not self.errors:
             is_edited = any(name != "token" for name in self.changed_data)
             self.call = self._typed_call() if self._before is None or is_edited else self._before
@@ -244,7 +247,7 @@ class CallForm(forms.Form):
         return any(isinstance(field, ArgumentField) and not field.is_typed for field in edited)
 
     def _typed_call(self) -> Call:
-        """Pass arguments by name, unless they or later ones can only go by position."""
+        """Build the call. Arguments go by keyword, unless they or later ones must be positional."""
         args, kwargs = list[Any](), dict[str, Any]()
         for name, each in reversed(list(self._parameters.items())):
             if (value := self.cleaned_data[field := f"arg_{name}"]) is _ABSENT:
@@ -262,7 +265,7 @@ class CallForm(forms.Form):
 
 
 def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
-    """Return the shape of a default's class, unless the job that is copied has a value of another."""
+    """Infer a shape from the default's type, unless the copied job's value has a different type."""
     shape = Shape().add(Hint(type(default)))
     kind = _plain_kind(task, shape)
     is_other = type(stored) in _JSON_KINDS and kind in _JSON_KINDS and type(stored) is not kind
@@ -270,7 +273,7 @@ def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
 
 
 def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
-    """Return the one class that an annotation allows, if a field other than JSON can read it."""
+    """Return the annotation's only type if that type has a dedicated field, or None to use JSON."""
     if len(shape.kinds) != 1 or shape.inside:
         return None
     kind: Any = next(iter(shape.kinds))
@@ -281,7 +284,7 @@ def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
 
 
 def _json(
-    field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool, is_rest: bool
+    field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool, is_variadic: bool
 ) -> Any:
     if advice := like_thousands(text):
         raise ValidationError(f"{text} can be read in two ways. {advice}")
@@ -291,14 +294,16 @@ def _json(
         raise ValidationError(_("Plain JSON doesn't fit this parameter's annotation. Use a tag."))
     if shape.inside and not shape.kinds and not isinstance(value, list | dict | None):
         raise ValidationError(_("This parameter takes several values. Put them in brackets."))
-    each = (value.values() if isinstance(value, dict) else value) if is_rest else [value]
-    if not all(_fits(one, shape) for one in each):
+    items = [value]
+    if is_variadic:
+        items = value.values() if isinstance(value, dict) else value
+    if not all(_fits(item, shape) for item in items):
         raise ValidationError(_("This doesn't fit the parameter's annotation."))
     return value
 
 
 def _fits(value: Any, shape: Shape) -> bool:
-    """Whether an annotation may allow a JSON value. It judges only by the classes that JSON has."""
+    """Whether a JSON value can match an annotation. Annotations with non-JSON types are assumed to match."""
     kind = type(value)
     if value is None:
         is_open = not (shape.kinds or shape.inside) or bool(shape.kinds & {object, Any})
@@ -317,5 +322,5 @@ def _needs_tag(kind: type) -> bool:
 
 
 def _lines(text: str) -> str:
-    """Undo what a browser does to line breaks."""
+    """Convert the CRLF line breaks that browsers send to LF."""
     return re.sub(r"\r\n?", "\n", text)

@@ -1,4 +1,4 @@
-"""The base of all admin pages: they only read, use the jobs' database, and never count."""
+"""The base classes of the admin pages, which are read-only, use the jobs' database, and never count rows."""
 
 from __future__ import annotations
 
@@ -45,37 +45,37 @@ else:
 #: The permission to see arguments, outputs, causes, messages, tracebacks and logs.
 VIEW_PAYLOAD = "django_backwave.view_payload"
 
-#: The permission for the operations that have none of their own.
+#: The permission for operations that have no specific permission.
 OPERATE = "django_backwave.operate_job"
 
 
 class ThemedActionForm(ActionForm):
-    """The choice of what to do with the ticked rows."""
+    """The form that chooses an action for the selected rows, with support for django-unfold."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        # django-unfold hides the button "Run" until this attribute tells it of a choice. Others ignore it.
+        # django-unfold hides "Run" until this attribute reports a choice. Other themes ignore it.
         self.fields["action"].widget.attrs["x-model"] = "action"
 
 
 def _skipping_unreadable(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Make a view leave out unreadable rows, unless the request may change something."""
+    """Wrap a view so that it skips unreadable rows on GET and HEAD requests."""
 
     @wraps(view)
-    def answering(request: HttpRequest, *args: Any, **options: Any) -> Any:
+    def wrapper(request: HttpRequest, *args: Any, **options: Any) -> Any:
         if request.method not in ("GET", "HEAD"):
             return view(request, *args, **options)
         with skipping():
             response = view(request, *args, **options)
-        if isinstance(response, TemplateResponse):  # its queries come after the view has returned
+        if isinstance(response, TemplateResponse):  # the template runs its queries after the view returns
             response.render = skipping()(response.render)  # type: ignore[method-assign]
         return response
 
-    return answering
+    return wrapper
 
 
 class ReadOnlyAdmin(ModelAdmin):
-    """An admin of rows that nobody adds, changes or deletes by hand."""
+    """A ModelAdmin whose rows can't be added, changed or deleted through forms."""
 
     action_form = ThemedActionForm
     change_list_template = "admin/django_backwave/change_list.html"
@@ -96,7 +96,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     @property
     def urls(self) -> list[Any]:
-        """The addresses, each of which answers a lasting lock with a page that says so."""
+        """The URL patterns, wrapped to skip unreadable rows and to show an error page on a lock timeout."""
         patterns: list[Any] = self.get_urls()  # a project may add an include()
         for each in patterns:
             if isinstance(each, URLPattern) and not iscoroutinefunction(each.callback):
@@ -104,11 +104,11 @@ class ReadOnlyAdmin(ModelAdmin):
         return patterns
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Read where jobs are written, because a replica may lag behind."""
+        """Read from the database that jobs are written to, because a replica may lag."""
         return super().get_queryset(request).using(jobs_database())
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
-        """Leave the page out of the menu if the project doesn't use its feature. Its address stays."""
+        """Hide the page from the menu if the project doesn't use its feature. Its URL still works."""
         perms = super().get_model_perms(request)
         is_unused = any(perms.values()) and used_features.is_unused(
             request, self.model, site=self.admin_site.name
@@ -116,67 +116,67 @@ class ReadOnlyAdmin(ModelAdmin):
         return {} if is_unused else perms
 
     def get_changelist(self, request: HttpRequest, **options: Any) -> type[ChangeList]:
-        """Return the list that goes by key."""
+        """Return the changelist class that uses keyset pagination."""
         return changelist.KeysetChangeList
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
-        """Leave unreadable rows out also before an action, for which Django reads the list first."""
+        """Skip unreadable rows on POST too, because Django builds the changelist before it runs an action."""
         with skipping():
             return super().get_changelist_instance(request)
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
-        """Return the way through the rows for the values of the filters, by parameter."""
+        """Return the index order to page through. ``values`` maps filter parameters to their values."""
         return Walk()
 
     def walk_labels(self, walk: Walk) -> tuple[str, str]:
-        """Return what leads to the page before and to the page after."""
+        """Return the labels of the links to the previous and next pages."""
         return (_("Newer"), _("Older")) if walk.descending else (_("Earlier"), _("Later"))
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Give the rows of a page what their columns need: the time of the database, above all."""
+        """Attach the data that the columns need to a page's rows. ``read_at`` is the database's time."""
         now = self.now() if rows else None
         for row in rows:
             row.read_at = now
 
     def render(self, request: HttpRequest, template: str, title: Any, **context: Any) -> HttpResponse:
-        """Return one of our own pages."""
+        """Render a template of this app with the admin site's context."""
         request.current_app = self.admin_site.name
         context = {"title": title, "opts": self.opts} | self.database_context() | context
         context = self.admin_site.each_context(request) | context
         return TemplateResponse(request, f"admin/django_backwave/{template}.html", context)
 
     def database_context(self) -> dict[str, Any]:
-        """Return what tells a template which database it shows."""
+        """Return the template context for the bar that names the current database."""
         return {"backwave_databases": databases.bar(self.admin_site, str(self.opts.model_name))}
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Name the database."""
+        """Add the database bar to the changelist."""
         return super().changelist_view(request, self.database_context() | (extra_context or {}))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
-        """Name the database."""
+        """Add the database bar to the history page."""
         return super().history_view(request, object_id, self.database_context() | (extra_context or {}))
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
     ) -> Any:
-        """Name the database."""
+        """Add the database bar to the detail page."""
         return super().render_change_form(request, context | self.database_context(), *args, **options)
 
     def now(self) -> datetime:
-        """Return the time of the jobs' database, as rows have it."""
+        """Return the current time of the jobs' database, aware or naive like the models' datetimes."""
         return for_users(clock.read(jobs_database()))
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Refuse: only the store writes."""
+        """Return False, because only the store may write these rows."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Refuse: only the store writes."""
+        """Return False, because only the store may write these rows."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Refuse: rows go by retention."""
+        """Return False, because rows are deleted by the retention policy."""
         return False
 
     def may_operate(self, request: HttpRequest) -> bool:
@@ -184,13 +184,13 @@ class ReadOnlyAdmin(ModelAdmin):
         return self.has_view_permission(request) and request.user.has_perm(OPERATE)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
-        """Allow our own filters only: any other lookup may read secrets letter by letter, or every row."""
+        """Allow only the list's filters. Other lookups could scan the table or reveal secrets by guessing."""
         filters = self.list_filter if request is None else self.get_list_filter(request)
         return lookup in {getattr(each, "parameter_name", None) for each in filters}
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Find nothing by a key that no row can have: PostgreSQL fails of a NUL. Say what cannot be read."""
-        if "\0" in object_id:
+        """Return the row or None, and show an error message if the row is unreadable."""
+        if "\0" in object_id:  # no row has such an id, and PostgreSQL rejects NUL characters
             return None
         find = partial(super().get_object, request, object_id, from_field)
 
@@ -202,7 +202,7 @@ class ReadOnlyAdmin(ModelAdmin):
         return trusting_first(read, partial(self.tell_unreadable, request))
 
     def tell_unreadable(self, request: HttpRequest) -> None:
-        """Warn that a row is not shown."""
+        """Show an error message that unreadable rows were skipped."""
         text = _(
             "Some rows contain invalid values and can't be shown. Run manage.py backwave_doctor for details."
         )
@@ -211,7 +211,7 @@ class ReadOnlyAdmin(ModelAdmin):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Find by the full ids in whatever was pasted. The list looks for short ones by ``slow_search``."""
+        """Search by the full ids in the pasted text. The changelist finds short ids with ``slow_search``."""
         if not search_term.strip():
             return queryset, False
         full, short = ids_in(search_term)
@@ -222,35 +222,35 @@ class ReadOnlyAdmin(ModelAdmin):
         if full or short:
             text = _("The search takes up to %(most)d ids at once, and this text has %(count)d.")
             messages.warning(request, text % {"most": self.list_per_page, "count": len(full) + len(short)})
-        # Not for Django's autocomplete, which asks at each key pressed.
+        # Don't warn for Django's autocomplete, which sends a request on every keystroke.
         elif SEARCH_VAR in request.GET and not self.text_search(request, search_term):
             messages.warning(request, _("The search takes job ids, and this text has none."))
         return queryset.none(), False
 
     def get_search_help_text(self, request: HttpRequest) -> Any:
-        """Return what this user can search for."""
+        """Return the search box's help text for this user."""
         return self.search_help_text
 
     def text_search(self, request: HttpRequest, typed: str) -> Q:
-        """Return the condition that a row has a text; an empty one if the search takes only ids."""
+        """Return the condition for a free-text search, or an empty Q if this page only searches by id."""
         return Q()
 
     def slow_search(self, pasted: str) -> Q | None:
-        """Return the condition of a search with short ids, which no index serves; else None."""
+        """Return the condition for a search with short ids, which can't use an index, or else None."""
         full, short = ids_in(pasted)
         if not short or len(full) + len(short) > self.list_per_page:
             return None
-        either = Q(**{f"{self.search_column}__in": full})
-        for end in sorted(short):
-            either |= Q(**{f"{self.search_column}__endswith": end})
-        return either
+        condition = Q(**{f"{self.search_column}__in": full})
+        for suffix in sorted(short):
+            condition |= Q(**{f"{self.search_column}__endswith": suffix})
+        return condition
 
 
 class ListedAdmin(ReadOnlyAdmin):
-    """An admin whose rows have no page of their own: links to one lead on."""
+    """A ModelAdmin without detail pages. A row's URL redirects to ``leads_to()``."""
 
     def leads_to(self, object_id: str) -> str:
-        """Return the address that shows all there is of a row."""
+        """Return the URL to redirect to in place of a row's detail page."""
         raise NotImplementedError
 
     def changeform_view(
@@ -260,7 +260,7 @@ class ListedAdmin(ReadOnlyAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> Any:
-        """Lead on; there is no form."""
+        """Redirect to ``leads_to()``, because there is no change form."""
         if object_id is None or request.method not in ("GET", "HEAD"):
             raise PermissionDenied
         if not self.has_view_permission(request):

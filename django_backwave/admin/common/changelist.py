@@ -1,4 +1,4 @@
-"""A changelist that pages by key."""
+"""A changelist with keyset pagination."""
 
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -24,7 +24,7 @@ BEFORE, AFTER = "before", "after"
 
 
 class KeysetChangeList(ChangeList):
-    """Shows the rows beyond a position in place of page numbers, and counts nothing."""
+    """Pages by a row's position (``?before=`` or ``?after=``), not by page number, and never counts rows."""
 
     model_admin: Any
 
@@ -34,11 +34,11 @@ class KeysetChangeList(ChangeList):
         self.before_label = self.after_label = ""
         super().__init__(request, *args, **options)
         self.search_help_text = self.model_admin.get_search_help_text(request)
-        if not self.is_popup:  # nothing is to be selected in order to change it
+        if not self.is_popup:  # Django's title, "Select … to change", would be wrong here
             self.title = str(capfirst(self.opts.verbose_name_plural))
 
     def get_queryset(self, request: HttpRequest, *args: Any, **options: Any) -> QuerySet[Any]:
-        """Leave the position out of the filters, and so out of every link to another list."""
+        """Drop the position parameters, so that they are neither treated as filters nor copied into links."""
         for name in (BEFORE, AFTER):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
@@ -49,7 +49,7 @@ class KeysetChangeList(ChangeList):
         page = self._read(request)
         self.model_admin.prepare(request, page.rows)
         self.result_list = page.rows
-        # Equal numbers: Django's templates then offer neither a total nor "select all".
+        # With equal counts, Django's templates show neither a total nor "select all".
         self.result_count = self.full_result_count = len(page.rows)
         self.show_full_result_count = False
         self.show_admin_actions = bool(page.rows)
@@ -58,7 +58,7 @@ class KeysetChangeList(ChangeList):
 
     @property
     def paginator(self) -> None:
-        """There is none."""
+        """Return None, because this changelist has no numbered pages."""
         return None
 
     @property
@@ -76,13 +76,13 @@ class KeysetChangeList(ChangeList):
             messages.error(request, " ".join(problems))
             return Page()
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
-        value = self.model_admin.text_search(request, self.query)
+        text_search = self.model_admin.text_search(request, self.query)
         if search is None:
             rows = list(self.queryset.defer(*self.model_admin.list_defer)[: self.list_per_page])
-            if rows or not value:  # a UUID that is no job's id may be an argument
+            if rows or not text_search:  # a UUID that is not a job's id may still match an argument
                 return Page(rows=rows)
-        page = self._page(request, (search or Q()) | value)
-        if value:
+        page = self._page(request, (search or Q()) | text_search)
+        if text_search:
             page = self._found_by_value(request, page)
         for spec in () if page.rows else self._typed:
             if (typed := spec.value()) and (hint := spec.hint(typed, self.root_queryset)):
@@ -90,7 +90,7 @@ class KeysetChangeList(ChangeList):
         return page
 
     def _found_by_value(self, request: HttpRequest, page: Page) -> Page:
-        """Leave out the jobs whose page the user may not see: a match would give their arguments away."""
+        """Drop text matches on jobs that the user may not open, since a match reveals their arguments."""
         full, short = ids_in(self.query)
         rows = [
             row
@@ -114,7 +114,7 @@ class KeysetChangeList(ChangeList):
         rows = self._filtered(request)
         try:
             start = self._start(walk)
-        except ValueError:  # Django's own answer would be the list without any filter
+        except ValueError:  # Django's own error handling would drop all filters
             messages.warning(request, _("The address names no page of this list. This is the first page."))
             start, forward = None, True
 
@@ -129,7 +129,7 @@ class KeysetChangeList(ChangeList):
         return page
 
     def _filtered(self, request: HttpRequest) -> Any:
-        """Return the rows that a project's own filters keep: no walk knows of those."""
+        """Return the rows with a project's own filters applied. The walk applies only the built-in ones."""
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:
             if not isinstance(spec, TypedFilter):

@@ -1,4 +1,4 @@
-"""Which database a page shows, and which sites show the others. ``shards.py`` makes those sites."""
+"""Finds the database that a page shows, and the admin sites (from ``shards.py``) of the other databases."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -17,41 +17,44 @@ from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.database.unresponsive import unless_silent
 
-#: With more sites than this, their links are folded away.
+#: With more links than this, the database bar is collapsed.
 MOST_UNFOLDED = 8
 
 
 def slug(alias: str) -> str:
-    """Return an alias as it can stand in an address, and in a namespace, which a colon would split."""
+    """Escape a database alias for use in a URL and in a URL namespace, where a colon is a separator."""
     return quote(alias, safe="").replace("%", "~")
 
 
 def site_name(main: AdminSite, alias: str) -> str:
-    """Return the name that the site of a database has."""
+    """Return the name of a database's admin site."""
     return f"{main.name}-backwave-{slug(alias)}"
 
 
 def main_of(site: AdminSite) -> AdminSite:
-    """Return the project's site from which a database's site was made; any other site is its own."""
+    """Return the project's site that a DatabaseSite was copied from. Any other site is returned as is."""
     return getattr(site, "backwave_main", site)
 
 
 def with_own_site() -> list[str]:
-    """Return the databases that the main admin may not show. With shards it follows the request's router."""
+    """Return the aliases that need their own admin site.
+
+    With shards, that includes the usual database, because the router decides which one the main site shows.
+    """
     with outside():
         usual = [conf.usual_database()] if conf.shards() else []
         return list(dict.fromkeys([*conf.shards(), *watched()[1:], *usual]))
 
 
 def sites(site: AdminSite) -> dict[str, str]:
-    """Return the name of the site for each database that has one in the URLconf."""
+    """Map each database alias to the name of its admin site, if the URLconf includes that site."""
     main = main_of(site)
     with outside():
         found = {conf.jobs_database(): main.name}
     for alias in with_own_site():
         if alias in found and alias not in conf.shards():
             continue
-        # Not by current_app, which falls back to another site.
+        # Reverse by the site's own namespace, because current_app would fall back to another site.
         with suppress(NoReverseMatch):
             reverse(f"{site_name(main, alias)}:index")
             found[alias] = site_name(main, alias)
@@ -59,12 +62,12 @@ def sites(site: AdminSite) -> dict[str, str]:
 
 
 def are_several(site: AdminSite) -> bool:
-    """Whether an operator could take one database for another."""
+    """Whether the project has shards or several database sites, so that pages must name their database."""
     return bool(conf.shards()) or len(sites(site)) > 1
 
 
 def only_here(site: AdminSite, text: object) -> str:
-    """Return the message about a pause or a limit, with where it holds."""
+    """With several databases, append to a message which database the change applies to."""
     if not are_several(site):
         return str(text)
     where = _("This applies only to the database %(database)s.") % {"database": conf.jobs_database()}
@@ -72,12 +75,12 @@ def only_here(site: AdminSite, text: object) -> str:
 
 
 def how_to_get_sites() -> str:
-    """Return the advice for a project with shards that has not included their sites."""
+    """Return the hint for a project that has shards, but has not added their sites to its URLconf."""
     return _("To open the other databases here, include django_backwave.admin.shards.urls() in your URLconf.")
 
 
 def bar(site: AdminSite, model: str = "overview") -> str:
-    """Return the line that names the page's database, with links to a model's list in the others."""
+    """Render the bar that names the page's database and links to the same list in the other databases."""
     if not are_several(site):
         return ""
     main = main_of(site)
@@ -100,23 +103,26 @@ def bar(site: AdminSite, model: str = "overview") -> str:
 
 
 def has_page(alias: str, model: str) -> bool:
-    """Whether a database's site shows a model. Schedules belong to the databases to which jobs can go."""
+    """Whether a database's site has a page for a model. Only databases that hold jobs have schedules."""
     return model != "schedule" or alias in conf.job_databases()
 
 
 def _list_in(site: str, model: str) -> str:
-    if model == "overview":  # a site need not have the sidebar's entry
+    if model == "overview":  # the site may not have registered OverviewAdmin
         return reverse("admin:app_list", args=["django_backwave"], current_app=site)
     return address(f"{model}_changelist", site=site)
 
 
 def figures_of(aliases: list[str]) -> list[Figures]:
-    """Return a reader for each database. Shards are asked at once, or the waits for silent ones add up."""
-    asked = [alias for alias in aliases if alias in conf.shards()]
-    if len(asked) > 1:
-        with ThreadPoolExecutor(len(asked)) as pool:
-            list(pool.map(_ask, asked))
-    with outside():  # or an outbox would be judged as the jobs' database
+    """Return a metrics reader for each database.
+
+    Shards are probed concurrently first, so that the timeouts of unresponsive ones don't add up.
+    """
+    shard_aliases = [alias for alias in aliases if alias in conf.shards()]
+    if len(shard_aliases) > 1:
+        with ThreadPoolExecutor(len(shard_aliases)) as pool:
+            list(pool.map(_ask, shard_aliases))
+    with outside():  # otherwise an outbox's database would be treated as the jobs' database
         return [Figures(alias) for alias in aliases]
 
 

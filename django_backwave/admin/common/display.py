@@ -1,4 +1,4 @@
-"""Formats values for the admin: badges, instants, durations and JSON."""
+"""Formats values for the admin: badges, timestamps, durations and JSON."""
 
 import json
 import re
@@ -25,7 +25,7 @@ from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads.metrics import TIME_LIMIT, Figures
 
-# Tones are classes of the style sheet; the words say the same without any colour.
+# A tone selects a CSS class. Each badge also has a label, so no meaning depends on colour alone.
 _TONES = {
     JobState.WAITING: "quiet",
     JobState.READY: "info",
@@ -39,24 +39,24 @@ _PHASE_TONES = {ReadyPhase.DUE: "info", ReadyPhase.RETRYING: "warn", ReadyPhase.
 
 
 def badge(text: Any, tone: str) -> SafeString:
-    """Return words in a coloured pill."""
+    """Render a label as a coloured badge."""
     return format_html('<span class="bw-badge bw-{}">{}</span>', tone, text)
 
 
 def state_of(job: Job) -> JobState | None:
-    """Return a job's state; None for a number that is no state, written by hand."""
+    """Return a job's state, or None if the column was edited to an invalid number."""
     return JobState(job.state) if job.state in STATE_LABELS else None
 
 
 def phase_badge(phase: ReadyPhase) -> SafeString:
-    """Return the phase of a ready job."""
+    """Render the phase of a ready job as a badge."""
     return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
 
 
 def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False) -> SafeString:
-    """Return a job's state, or its ``phase`` if it is ready.
+    """Render a job's state as a badge, or its ``phase`` if it is ready.
 
-    A running job also shows whether it was asked to stop, and with ``bar`` how far it has come.
+    A running job also shows whether it was asked to stop and, with ``bar``, its progress bar.
     """
     if phase is not None:
         return phase_badge(phase)
@@ -73,13 +73,13 @@ def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False)
 
 
 def ended_as(state: int | None) -> SafeString | str:
-    """Return the state in which a job ended whose row is gone."""
+    """Render a stored state number as a badge, such as the final state of a pruned job."""
     known = JobState(state) if state in STATE_LABELS else None
     return NOTHING if known is None else badge(STATE_LABELS[known], _TONES[known])
 
 
 def progress_bar(progress: Progress) -> SafeString:
-    """Return a bar with its numbers beside it; the numbers alone if the total is unknown."""
+    """Render a progress bar with its numbers, or only the count if the total is unknown."""
     if progress.total is None:
         return format_html("{}", _("%(done)s done") % {"done": number(progress.done)})
     numbers = _("%(done)s of %(total)s") % {"done": number(progress.done), "total": number(progress.total)}
@@ -94,44 +94,44 @@ def progress_bar(progress: Progress) -> SafeString:
 
 
 def number(value: float) -> str:
-    """Return a number without digits that say nothing."""
+    """Format a number with thousands separators and without trailing zeros."""
     return f"{value:,.16g}"
 
 
 def tags(words: Iterable[Word]) -> SafeString:
-    """Return tags in pills."""
+    """Render a job's tags as badges."""
     return format_html_join(" ", "{}", ((badge(word, "quiet"),) for word in words))
 
 
 def cut(text: str, length: int) -> str:
-    """Return a text with at most so many characters; the last is an ellipsis if some are left out."""
+    """Truncate a string to ``length`` characters, including a final ellipsis."""
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
 def two_lines(first: Any, second: Any) -> SafeString:
-    """Return a line and a quiet one below it."""
+    """Render a line with a second, muted line below it."""
     return format_html('{}<span class="bw-below">{}</span>', first, second)
 
 
 def short_id(job_id: Any) -> SafeString:
-    """Return the random end of an id: the ids of one minute all begin alike."""
+    """Render the random end of an id. Ids start with a timestamp, so their beginnings look alike."""
     return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID:])
 
 
 def job_name(name: str) -> SafeString:
-    """Return the function's name, and its module below; long ones break where words end."""
+    """Render the function's name with its module below. Long names wrap at word boundaries."""
     module, _dot, function = name.rpartition(".")
     return format_html('<span class="bw-name">{}</span>', two_lines(breaking(function), breaking(module)))
 
 
 def breaking(name: str) -> SafeString:
-    """Return a name that may break after dots and underscores."""
+    """Render a name that can wrap after dots and underscores."""
     parts = name.replace("_", "_\n").replace(".", ".\n").split("\n")
     return format_html_join(mark_safe("<wbr>"), "{}", ((part,) for part in parts))
 
 
 def instant(value: datetime | None) -> SafeString | str:
-    """Return an instant to the second, in the current time zone."""
+    """Render a timestamp to the second, in the current time zone."""
     if value is None:
         return NOTHING
     local = _local(value)
@@ -143,7 +143,7 @@ def instant(value: datetime | None) -> SafeString | str:
 
 
 def time_of_day(value: datetime) -> SafeString:
-    """Return an instant to the millisecond and without its date, in the current time zone."""
+    """Render the time of day to the millisecond, in the current time zone."""
     shown = _local(value).time().isoformat("milliseconds")
     return format_html(
         '<time datetime="{}">{}</time>', to_utc(value).isoformat(timespec="milliseconds"), shown
@@ -151,7 +151,7 @@ def time_of_day(value: datetime) -> SafeString:
 
 
 def _local(value: datetime) -> datetime:
-    """Return an instant in the current time zone; in its own, where the calendar ends there."""
+    """Convert to the current time zone, unless the result would be outside the range of datetime."""
     try:
         return timezone.localtime(value) if timezone.is_aware(value) else value
     except OverflowError:
@@ -159,13 +159,13 @@ def _local(value: datetime) -> datetime:
 
 
 def for_input(value: datetime) -> str:
-    """Return an instant as an <input type="datetime-local"> has it, in the current time zone."""
+    """Format a timestamp for an <input type="datetime-local">, in the current time zone."""
     local = _local(value)
     return f"{local:%Y-%m-%dT%H:%M:%S}"
 
 
 def relative(value: datetime, now: datetime) -> str:
-    """Return how far an instant lies from now, in words."""
+    """Return a relative time, such as "in 5 min" or "2 h ago"."""
     seconds = seconds_between(now, value)
     if seconds > 0:
         return _("in %(duration)s") % {"duration": duration(seconds)}
@@ -173,37 +173,37 @@ def relative(value: datetime, now: datetime) -> str:
 
 
 def instant_and_relative(value: datetime | None, now: datetime) -> SafeString | str:
-    """Return an instant and, after it, how far from now it lies."""
+    """Render a timestamp followed by its relative time."""
     if value is None:
         return NOTHING
     return format_html('{} <span class="bw-quiet">{}</span>', instant(value), relative(value, now))
 
 
 def relative_only(value: datetime, now: datetime) -> SafeString:
-    """Return how far an instant lies from now, with the instant as its tooltip."""
+    """Render a relative time, with the timestamp as its tooltip."""
     at = to_utc(value).isoformat(timespec="milliseconds")
     shown = f"{_local(value):%Y-%m-%d %H:%M:%S}"
     return format_html('<time datetime="{}" title="{}">{}</time>', at, shown, relative(value, now))
 
 
 def in_local_time(text: str) -> str:
-    """Return a sentence of ``why()`` with its instants in the page's time zone, and no longer in UTC."""
+    """Convert the UTC timestamps in a ``why()`` message to the current time zone."""
 
-    def local(found: re.Match[str]) -> str:
-        with suppress(ValueError, OverflowError):  # a name that looks like an instant
+    def localize(found: re.Match[str]) -> str:
+        with suppress(ValueError, OverflowError):  # a name may only look like a timestamp
             return f"{_local(for_users(datetime.fromisoformat(f'{found[1]}Z'))):%Y-%m-%d %H:%M:%S}"
         return found[0]
 
-    return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", local, text)
+    return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", localize, text)
 
 
 def when(value: datetime, now: datetime) -> SafeString:
-    """Return how far an instant lies from now, and the instant below."""
+    """Render a relative time, with the timestamp below it."""
     return two_lines(relative(value, now), instant(value))
 
 
 def failures(job: Job) -> str:
-    """Return how many of a job's tries are used up. Of a Celery task we don't know the most."""
+    """Return a job's failures, such as "2 of 10". A Celery task's maximum is unknown, so it is omitted."""
     if job.schema == celery.SCHEMA:
         return str(job.failures)
     return _("%(failures)d of %(most)d") % {"failures": job.failures, "most": job.max_attempts}
@@ -213,13 +213,13 @@ def failed_count(job: Job) -> str:
     """Return a job's failures for a list, such as "2/10 failed"; empty if it has none."""
     if not job.failures:
         return ""
-    # A Celery task's max_retries decides, which the row doesn't have.
+    # A Celery task's maximum is its max_retries, which is not stored in the row.
     text = _("%(failures)d failed") if job.schema == celery.SCHEMA else _("%(failures)d/%(most)d failed")
     return text % {"failures": job.failures, "most": job.max_attempts}
 
 
 def backoff(job: Job) -> str:
-    """Return a job's backoff in a phrase."""
+    """Describe a job's backoff settings."""
     return _("%(base)s, doubled after each failure up to %(cap)s") % {
         "base": duration(job.backoff_base),
         "cap": duration(job.backoff_cap),
@@ -227,12 +227,12 @@ def backoff(job: Job) -> str:
 
 
 def pretty(value: Any) -> SafeString:
-    """Return a JSON value, indented, unchanged in the row."""
+    """Render a value as indented JSON."""
     return _any_text(json.dumps(value, indent=2, ensure_ascii=False))
 
 
 def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
-    """Return a payload as a call of its handler, with the stored JSON folded away."""
+    """Render a payload as a call of its handler, with the stored JSON in a collapsed section."""
     function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
     with suppress(RecursionError):
         match read_call(stored):
@@ -247,7 +247,7 @@ def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
 
 
 def _may_show_message(message: Any, args: str, kwargs: str) -> bool:
-    """Whether a task's sender is known to have hidden nothing behind ``argsrepr`` or ``kwargsrepr``."""
+    """Whether the sender is known not to have masked any arguments with ``argsrepr`` or ``kwargsrepr``."""
     try:
         from django_backwave.contrib.celery.argument_reprs import are_celerys_own
 
@@ -257,18 +257,18 @@ def _may_show_message(message: Any, args: str, kwargs: str) -> bool:
 
 
 def celery_arguments(args: str, kwargs: str) -> str:
-    """Return the texts that Celery has for a task's arguments as one, without their outer brackets."""
+    """Join Celery's reprs of a task's args and kwargs into one argument list."""
     if args[:1] + args[-1:] in ("()", "[]"):
         args = args[1:-1].removesuffix(",")
     return ", ".join(filter(None, [args, "" if kwargs == "{}" else f"**{kwargs}"]))
 
 
 def _any_text(text: str) -> SafeString:
-    return block(text.encode(errors="backslashreplace").decode())  # no page can hold a lone surrogate
+    return block(text.encode(errors="backslashreplace").decode())  # UTF-8 can't encode a lone surrogate
 
 
 def block(text: str) -> SafeString:
-    """Return text as it is, in a box that scrolls by itself, also by keyboard."""
+    """Render preformatted text in a scrollable box that can take keyboard focus."""
     return format_html('<pre class="bw-pre" tabindex="0">{}</pre>', text)
 
 
@@ -279,7 +279,7 @@ def hidden(permission: str) -> SafeString:
 
 
 def listed(values: Iterable[str], *, most: int = 5) -> SafeString | str:
-    """Return the first of some names, and how many more there are."""
+    """Render the first ``most`` names, followed by "and N more"."""
     names = list(values)
     shown = format_html_join(", ", "<code>{}</code>", ((name,) for name in names[:most]))
     rest = len(names) - most
@@ -289,12 +289,12 @@ def listed(values: Iterable[str], *, most: int = 5) -> SafeString | str:
 
 
 def and_more(count: int) -> str:
-    """Return how many are left out, if any are."""
+    """Return "and N more", or an empty string if the count is not positive."""
     return ngettext("and %(count)d more", "and %(count)d more", count) % {"count": count} if count > 0 else ""
 
 
 def unknown(name: Name) -> str:
-    """Return the warning about a name that nothing seems to use."""
+    """Return the warning about an unknown name, with the closest known name if there is one."""
     if name.nearest is None:
         return _("“%(name)s” is not a known name. Check the spelling.") % {"name": name.text}
     text = _("“%(name)s” is not a known name. Did you mean “%(nearest)s”?")
@@ -307,7 +307,7 @@ def name_and_queue(job: Job) -> SafeString:
 
 
 def gap(figures: Figures) -> str:
-    """Return why numbers are missing."""
+    """Return the message that explains why a database's metrics are missing."""
     if figures.timed_out:
         text = _(
             "The database %(database)s did not answer within %(seconds)g seconds. "

@@ -1,4 +1,4 @@
-"""Says why a filter by error or tag finds no job."""
+"""Hints that explain why a filter by error or tag found no jobs."""
 
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
@@ -12,7 +12,7 @@ from django_backwave.monitoring.reads import job_list
 
 
 def for_error(typed: str, visible: QuerySet[Job]) -> str:
-    """Return the hint for an error's class; empty if recent jobs did fail with it."""
+    """Return a hint about an error class, or "" if recent jobs did fail with that class."""
     paths = job_list.recent_errors(visible)
     classes = {short_class(path) for path in paths}
     if typed in classes or typed in paths:
@@ -25,7 +25,7 @@ def for_error(typed: str, visible: QuerySet[Job]) -> str:
 
 
 def for_tag(typed: str, visible: QuerySet[Job]) -> str:
-    """Return the hint for a tag; empty if some job has it."""
+    """Return a hint about a tag, or "" if some job has that tag."""
     if job_list.has_tag(visible, *Word.parse(typed)):
         return ""
     text = _("No job has the tag “%(tag)s”. Type a whole label, such as vip, or key=value, such as order=7.")

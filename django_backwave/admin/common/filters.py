@@ -1,4 +1,4 @@
-"""The filters of the lists: states to choose from; queues, names and workers to type.
+"""The list filters: a choice of states, and text fields for queues, names, workers and more.
 
 Suggestions don't come from a DISTINCT over the jobs, which would read millions of rows.
 """
@@ -33,8 +33,7 @@ if TYPE_CHECKING:
     from django_backwave.operations import names as name_reads
     from django_backwave.store.common import tags as tag_store
     from django_backwave.store.reads import failures as failure_reads
-    from django_backwave.store.reads import generations, relatives
-    from django_backwave.store.reads import lookups as monitor
+    from django_backwave.store.reads import generations, lookups, relatives
 else:
     discovery = later("client.discovery")
     display = later("admin.common.display")
@@ -43,7 +42,7 @@ else:
     generations = later("store.reads.generations")
     empty_list_hints = later("admin.common.empty_list_hints")
     latch_reads = later("monitoring.reads.latches")
-    monitor = later("store.reads.lookups")
+    lookups = later("store.reads.lookups")
     name_reads = later("operations.names")
     notes = later("client.notes")
     payload = later("client.payload")
@@ -52,21 +51,21 @@ else:
     relatives = later("store.reads.relatives")
     tag_store = later("store.common.tags")
 
-#: How many suggestions a typed filter makes, at most.
+#: The maximum number of autocomplete suggestions for a filter.
 MOST_SUGGESTIONS = 200
 
-#: How many queues are offered as links, at most.
+#: The maximum number of queues that the queue filter offers as links.
 MOST_LINKS = 15
 
-#: How many jobs with one tag are listed, at most.
+#: The maximum number of jobs that the tag filter lists.
 MOST_TAGGED = 1_000
 
-#: How many jobs with one key are listed, at most.
+#: The maximum number of jobs that the key filter lists.
 MOST_KEYED = 1_000
 
 PHASES = {phase.value: phase for phase in ReadyPhase}
 
-#: Each value of the parameter ``state``, with the stored state of its jobs.
+#: Maps each value of the ``state`` parameter to the stored state that it selects.
 STATES = {state.label: state for state in JobState} | dict.fromkeys(PHASES, JobState.READY)
 
 
@@ -78,7 +77,7 @@ def _state_options() -> Iterator[tuple[str, Any]]:
 
 
 class TypedFilter(admin.SimpleListFilter):
-    """A field of the list's one filter form. An unusable value has a ``problem``, and finds nothing."""
+    """A filter shown as a field of one shared form. An invalid value sets ``problem`` and matches nothing."""
 
     template = "admin/django_backwave/typed_filter.html"
     lookup = "exact"
@@ -93,17 +92,17 @@ class TypedFilter(admin.SimpleListFilter):
         return [] if is_unused and self.parameter_name not in request.GET else [("", "")]
 
     def value(self) -> str | None:
-        """Return what was typed, cleaned; None for nothing."""
+        """Return the cleaned input, or None if the field is empty."""
         typed = super().value() or ""
         return self.clean(typed) or typed.strip() or None
 
     def clean(self, typed: str) -> str:
-        """Return a value without what pasting adds."""
+        """Strip what pasting adds, such as quotes and spaces."""
         return typed if typed == cleaned(typed) else read_name(typed, self.known).text
 
     @property
     def problem(self) -> str:
-        """Why the value can't be used; empty if it can."""
+        """The error message for an invalid value, or "" if the value is valid."""
         value = self.value()
         if value is None or not (rule := self.broken_rule(value)):
             return ""
@@ -111,23 +110,23 @@ class TypedFilter(admin.SimpleListFilter):
         return text % {"filter": self.title, "value": payload.shown(value), "rule": rule}
 
     def broken_rule(self, value: str) -> str:
-        """Return the rule that a value breaks, if any."""
+        """Return the reason why a value is invalid, or "" if it is valid."""
         if "\0" in value or len(value) > self.longest:
             return _("Type plain text of at most %(most)d characters.") % {"most": self.longest}
         return ""
 
     def condition(self, value: str) -> Q:
-        """Return the condition that a row fits a usable value."""
+        """Return the condition that selects the rows for a valid value."""
         return Q(**{f"{self.parameter_name}__{self.lookup}": value})
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Keep what fits."""
+        """Apply the filter. An invalid value matches no rows."""
         if (value := self.value()) is None:
             return queryset
         return queryset.none() if self.problem else queryset.filter(self.condition(value))
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Return what may be misspelt in a value that has found nothing; empty if there is no sign of it."""
+        """Return a spelling hint for a value that matched no rows, or "" if there is no likely typo."""
         if self.lookup == "contains" and any(value in each for each in self.known):
             return ""
         name = read_name(value, self.known)
@@ -136,7 +135,7 @@ class TypedFilter(admin.SimpleListFilter):
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
         """Yield all fields of the form if this is its first filter, and otherwise nothing.
 
-        Every theme renders the filters one by one, and not every theme has a block around them to override.
+        Themes render the filters one by one, and not all of them have an enclosing block to override.
         """
         filters = [spec for spec in changelist.filter_specs if isinstance(spec, TypedFilter)]
         if self is filters[0]:
@@ -147,7 +146,7 @@ class TypedFilter(admin.SimpleListFilter):
             }
 
     def field(self, changelist: ChangeList) -> dict[str, Any]:
-        """Return what the template needs for this filter's field: the value and suggestions."""
+        """Return the template context for this filter's field."""
         return {
             "spec": self,
             "name": self.parameter_name,
@@ -158,7 +157,7 @@ class TypedFilter(admin.SimpleListFilter):
         }
 
     def links(self, changelist: ChangeList) -> list[tuple[str, str]]:
-        """Return values to click on, each with its address."""
+        """Return the suggested values to show as links, each with its URL."""
         return []
 
     @cached_property
@@ -176,16 +175,16 @@ class StateFilter(TypedFilter):
     options = list(_state_options())
 
     def clean(self, typed: str) -> str:
-        """Also take a state as code and ``backwave_status`` spell it."""
+        """Also accept the spellings of a state that code and ``backwave_status`` use."""
         label = cleaned(typed).lower().replace("_", "-").replace(" ", "-")
         return label if label in STATES else typed.strip()
 
     def broken_rule(self, value: str) -> str:
-        """Refuse what is not a state."""
+        """Reject a value that is not a state or a phase."""
         return "" if value in STATES else _("Choose one of: %(states)s.") % {"states": ", ".join(STATES)}
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs of that state."""
+        """Select the jobs in this state or phase."""
         in_state = Q(state=STATES[value].value)
         if phase := PHASES.get(value):
             now = clock.read(jobs_database())
@@ -201,7 +200,7 @@ class ErrorFilter(TypedFilter):
     is_common = True
 
     def broken_rule(self, value: str) -> str:
-        """Refuse anything but a class name: an error's message may be secret."""
+        """Accept only a class name, because an error's message may be secret."""
         return (
             ""
             if failure_reads.is_class_name(value)
@@ -209,11 +208,11 @@ class ErrorFilter(TypedFilter):
         )
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs that failed with that class."""
+        """Select the jobs that failed with this error class."""
         return failure_reads.failed_with(value)
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Compare it with the errors of recent jobs."""
+        """Compare the value with the errors of recent jobs."""
         return empty_list_hints.for_error(value, visible)
 
 
@@ -226,9 +225,9 @@ class QueueFilter(TypedFilter):
 
     @cached_property
     def known(self) -> Collection[str]:
-        """The queues that are known. The package's own count only while they have ready jobs."""
+        """The known queues. BackWave's internal queues are included only while they have ready jobs."""
         using = jobs_database()
-        ready = {queue for queue, _priority in monitor.ready_tracks(limit=MOST_SUGGESTIONS, using=using)}
+        ready = {queue for queue, _priority in lookups.ready_tracks(limit=MOST_SUGGESTIONS, using=using)}
         return name_reads.known_queues(using) - (set(bridge.QUEUES) - ready)
 
     def links(self, changelist: ChangeList) -> list[tuple[str, str]]:
@@ -252,7 +251,7 @@ class NameFilter(TypedFilter):
         return name_reads.known_names(jobs_database())
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs with the text in one of their names."""
+        """Select the jobs whose name, or one of its aliases, contains the value."""
         return name_contains(value)
 
 
@@ -263,28 +262,28 @@ class ExactNameFilter(TypedFilter):
     parameter_name = "job"
 
     def has_output(self) -> bool:
-        """Whether it is in use."""
+        """Show this filter only while it has a value."""
         return self.value() is not None
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs of that name."""
+        """Select the jobs with this name or one of its aliases."""
         return named(value)
 
 
 def named(name: str) -> Q:
-    """Return the condition that a job is stored under any name of the job that has this one."""
+    """Return the condition that a job has this name or one of its aliases."""
     return Q(name__in=discovery.names_of(name))
 
 
 def name_contains(text: str) -> Q:
-    """Return the condition that a text is part of a job's stored name, or of another of its names."""
+    """Return the condition that a job's stored name, or one of its aliases, contains ``text``."""
     discovery.discover_if_possible()
     names = {each for name in registry.names() if text in name for each in registry.names_of(name)}
     return Q(name__contains=text) | Q(name__in={name for name in names if text not in name})
 
 
 class TagFilter(TypedFilter):
-    """Jobs with a label or a tag, the newest of them."""
+    """The newest jobs with a tag, which is a label or ``key=value``."""
 
     title = _("tag")
     parameter_name = "tag"
@@ -292,19 +291,19 @@ class TagFilter(TypedFilter):
     longest = TAG_KEY_LENGTH + len("=") + TAG_VALUE_LENGTH
 
     def clean(self, typed: str) -> str:
-        """Keep quotes, which a tag may have."""
+        """Strip only whitespace, because a tag may contain quotes."""
         return typed.strip()
 
     def condition(self, value: str) -> Q:
-        """Keep all jobs with that tag, and not only those that the list shows."""
+        """Select all jobs with this tag, without the cap that ``queryset()`` applies to the list."""
         return Q(pk__in=tag_store.ids_with(*notes.Word.parse(value)))
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Compare it with the tags of recent jobs."""
+        """Explain the tag syntax if no job has this tag."""
         return empty_list_hints.for_tag(value, visible)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Keep the jobs with that tag, and say so if there may be more."""
+        """Select the newest jobs with this tag, and tell the user if the list is capped."""
         value = self.value()
         if value is None or self.problem:
             return super().queryset(request, queryset)
@@ -316,23 +315,23 @@ class TagFilter(TypedFilter):
 
 
 def jobs_tagged(text: str) -> list[UUID]:
-    """Return the newest jobs with a tag as it is typed, ``vip`` or ``customer=7``."""
+    """Return the ids of the newest jobs with a tag such as ``vip`` or ``customer=7``."""
     return tag_store.tagged(*notes.Word.parse(text), limit=MOST_TAGGED, using=jobs_database())
 
 
 class KeyFilter(TypedFilter):
-    """Jobs of one key: of the queue that is chosen, or of all."""
+    """Jobs with one key, in the selected queue or in all queues."""
 
     title = _("key")
     parameter_name = "key"
     feature = Key
 
     def clean(self, typed: str) -> str:
-        """Change nothing: keys are compared byte for byte."""
+        """Leave the value unchanged, because keys are compared byte for byte."""
         return typed
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Keep the jobs with that key, and say so if there may be more."""
+        """Select the jobs with this key, and tell the user if the list is capped."""
         value = self.value()
         queue = cleaned(request.GET.get("queue", "")).replace("\0", "")
         if value is not None and not self.problem and len(jobs_keyed(value, queue)) == MOST_KEYED:
@@ -342,12 +341,12 @@ class KeyFilter(TypedFilter):
 
 
 def jobs_keyed(key: str, queue: str | None) -> list[UUID]:
-    """Return the jobs with a key; the newest of them, if a queue is given."""
+    """Return the ids of jobs with a key, up to a cap. They are the newest only if a queue is given."""
     return generations.with_key(key, queue or None, limit=MOST_KEYED, using=jobs_database())
 
 
 class ParentFilter(TypedFilter):
-    """The children of a job, or with "failed" the jobs that wait for any failed one."""
+    """The children of a job. The value "failed" selects all jobs that wait for a failed parent."""
 
     title = _("parent")
     parameter_name = "parent"
@@ -355,17 +354,17 @@ class ParentFilter(TypedFilter):
     side = Side.CHILDREN
 
     def broken_rule(self, value: str) -> str:
-        """Refuse anything but one id."""
+        """Accept only one full job id, or the keyword "failed"."""
         is_known = value.lower() in self.known or len(ids_in(value)[0]) == 1
         return "" if is_known else str(_("Paste one full job id."))
 
     @cached_property
     def known(self) -> Collection[str]:
-        """The one word that is no id."""
+        """The keywords that the filter accepts in place of an id."""
         return ("failed",) if self.side is Side.CHILDREN else ()
 
     def condition(self, value: str) -> Q:
-        """Keep the relatives."""
+        """Select the job's children, or its parents in ChildFilter."""
         return related(value, self.side)
 
 
@@ -377,7 +376,7 @@ class ChildFilter(ParentFilter):
     side = Side.PARENTS
 
     def has_output(self) -> bool:
-        """Whether it is in use."""
+        """Show this filter only while it has a value."""
         return self.value() is not None
 
 
@@ -397,4 +396,4 @@ class WorkerFilter(TypedFilter):
     @cached_property
     def known(self) -> Collection[str]:
         """The live workers."""
-        return {worker.name for worker in monitor.live_workers(using=jobs_database())}
+        return {worker.name for worker in lookups.live_workers(using=jobs_database())}

@@ -1,4 +1,4 @@
-"""Links to our pages, on the site of the admin on which they are shown: a site may have only some of them."""
+"""Builds links within the current admin site, which may not have registered every page."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -20,7 +20,7 @@ else:
 
 
 def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:
-    """Return the address of a page, "job_change" say, of the row with a key; "" if the site has no such."""
+    """Return the URL of a page such as "job_change", or "" if the site doesn't have that page."""
     name, args = f"admin:django_backwave_{page}", [quote(key) for key in keys]
     try:
         return reverse(name, args=args, current_app=site, query=query)
@@ -29,17 +29,17 @@ def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, An
 
 
 def linked(url: str, text: Any) -> SafeString:
-    """Return a text that leads to an address, if there is one."""
+    """Render text as a link, or as plain text if the URL is empty."""
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
 
 
 def job_link(job_id: UUID, site: str) -> SafeString:
-    """Return a job's short id, which leads to its page."""
+    """Render a job's short id as a link to its page."""
     return linked(address("job_change", job_id, site=site), display.short_id(job_id))
 
 
 def back_or(request: HttpRequest, default: str) -> str:
-    """Return the address that a form sent as ``next``, if it is on this site."""
+    """Return the form's ``next`` URL if it is a local one, or else ``default``."""
     back = request.POST.get("next", "")
     return (
         back if back.isprintable() and url_has_allowed_host_and_scheme(back, allowed_hosts=None) else default

@@ -1,4 +1,4 @@
-"""Form fields that ask again about a number such as 3.600, which Django would read as 3.6."""
+"""Number fields that reject ambiguous input such as 3.600, which could mean 3600 or 3.6."""
 
 from typing import Any
 
@@ -9,32 +9,32 @@ from django_backwave.core.user_input import like_thousands
 
 
 class WholeField(forms.IntegerField):
-    """A whole number. Django's own field takes 1.000 for 1."""
+    """An integer field. Django's own IntegerField would read 1.000 as 1."""
 
     def to_python(self, value: Any) -> Any:
-        """Refuse a number that can be read in two ways."""
+        """Reject a number whose separator could be a decimal point or a thousands separator."""
         _ask_again(value)
         return super().to_python(value)
 
 
 class FractionField(forms.FloatField):
-    """A number that may have a fraction."""
+    """A float field that rejects ambiguous input."""
 
     def to_python(self, value: Any) -> Any:
-        """Refuse a number that can be read in two ways."""
+        """Reject a number whose separator could be a decimal point or a thousands separator."""
         _ask_again(value)
         return super().to_python(value)
 
     def prepare_value(self, value: Any) -> Any:
-        """Show a stored 1.125 as 1.1250, so that the form takes it back."""
+        """Show a stored 1.125 as 1.1250, so that resubmitting it is not rejected as ambiguous."""
         return f"{value}0" if isinstance(value, float) and like_thousands(str(value)) else value
 
 
 class ExactField(forms.DecimalField):
-    """A Decimal."""
+    """A Decimal field that rejects ambiguous input."""
 
     def to_python(self, value: Any) -> Any:
-        """Refuse a number that can be read in two ways."""
+        """Reject a number whose separator could be a decimal point or a thousands separator."""
         _ask_again(value)
         return super().to_python(value)
 

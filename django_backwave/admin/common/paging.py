@@ -1,4 +1,4 @@
-"""Pages by key and not by number: no page costs more for lying deep, and nothing is ever counted."""
+"""Keyset pagination: a deep page costs no more than the first one, and rows are never counted."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from django.db.models import Model, Q, QuerySet
 from django_backwave.base.timestamps import to_utc
 from django_backwave.models.fields import by_instant
 
-#: How many rows a page looks at, at most, for conditions that no index serves.
+#: The maximum number of rows that one page scans for conditions that have no index.
 WINDOW = 50_000
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A row's position in a walk: its instant, if the walk has one, and its primary key.
+    """A row's place in the sort order: its timestamp (if the order has one) and its primary key.
 
-    A page after a ``closed`` position includes that row.
+    A page that starts at a ``closed`` position includes that row. Otherwise it starts after the row.
     """
 
     at: datetime | None
@@ -32,15 +32,15 @@ class Position:
     closed: bool = False
 
     def token(self) -> str:
-        """Return the position as a page's address carries it."""
+        """Encode the position for a page's URL."""
         at = "" if self.at is None else to_utc(self.at).isoformat().replace("+00:00", "Z")
         return f"{'=' if self.closed else ''}{at}~{self.pk}"
 
     @classmethod
     def parse(cls, token: str, model: type[Model], *, timed: bool) -> Position:
-        """Read a token. Raises ValueError for a malformed one, or one of another kind of walk."""
-        at, mark, pk = token.removeprefix("=").partition("~")
-        if not mark or bool(at) is not timed or "\0" in pk:
+        """Decode a token. Raises ValueError if it is malformed, or was made for another sort order."""
+        at, separator, pk = token.removeprefix("=").partition("~")
+        if not separator or bool(at) is not timed or "\0" in pk:
             raise ValueError(f"no position: {token!r}")
         try:
             instant = to_utc(datetime.fromisoformat(at)) if at else None
@@ -51,11 +51,14 @@ class Position:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Walk:
-    """A way through rows along an index.
+    """Describes how to page through rows in the order of an index.
 
-    It goes by the instant ``key``, or else by the primary key alone. Each track is a condition behind which
-    an index gives that order; several tracks are merged. ``rest`` is what no index serves: it is
-    looked for among the next ``WINDOW`` rows only. ``cut_at``: the tracks hold only so many of the rows.
+    Attributes:
+        key: The timestamp column to sort by, before the primary key. None sorts by primary key alone.
+        descending: The direction of the sort.
+        tracks: Conditions that each select an index range in that order. Several ranges are merged.
+        unindexed: The conditions that have no index. Each page tests them on ``MAX_SCANNED_ROWS`` rows only.
+        cut_at: If set, the tracks cover only this many of the matching rows.
     """
 
     key: str | None = None
@@ -65,19 +68,20 @@ class Walk:
     cut_at: int | None = None
 
     def order(self, *, forward: bool) -> list[Any]:
-        """Return what to order by, along the walk or back."""
+        """Return the arguments for ``order_by()``, for paging forward or backward."""
         descending = self.descending is forward
         pk = "-pk" if descending else "pk"
         return [by_instant(self.key, descending=descending), pk] if self.key else [pk]
 
     def side(self, position: Position, *, beyond: bool, forward: bool) -> Q:
-        """Return the condition for rows beyond a position, or for those up to and with it."""
+        """Return the condition for the rows ``beyond`` a position, or for those up to and including it."""
         falling = (self.descending is forward) is beyond
         strict = "lt" if falling else "gt"
-        by_key = Q(**{f"pk__{strict}{'' if beyond and not position.closed else 'e'}": position.pk})
+        is_exclusive = beyond and not position.closed
+        by_key = Q(**{f"pk__{strict}" if is_exclusive else f"pk__{strict}e": position.pk})
         if self.key is None:
             return by_key
-        # One bound on the instant alone, so that any database sees a range of its index.
+        # The separate bound on the timestamp lets every database use a range scan of the index.
         return Q(**{f"{self.key}__{strict}e": position.at}) & (
             Q(**{f"{self.key}__{strict}": position.at}) | by_key
         )
@@ -87,15 +91,15 @@ class Walk:
         return Position(getattr(row, self.key) if self.key else None, row.pk)
 
     def rank(self, position: Position) -> tuple[Any, Any]:
-        """Return what positions of several tracks compare by."""
+        """Return the sort key by which positions from several tracks are merged."""
         return (None if position.at is None else to_utc(position.at), position.pk)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
-    """Rows in the walk's order, and where the pages before and after begin; None: nothing there.
+    """One page of rows, with the positions of the previous and next pages (None if there is no such page).
 
-    ``searched_to`` is set if the page is short only because the window ended there.
+    ``searched_to`` is set if the page is short only because the scan reached ``MAX_SCANNED_ROWS``.
     """
 
     rows: Sequence[Any] = ()
@@ -110,13 +114,13 @@ def read_page(
     """Return the page that begins beyond ``start``, or the one that ends before it."""
     found, stop = _read(rows, walk, size=size, start=start, forward=forward)
     if not forward and len(found) < size and stop is None:
-        # The way back has reached the beginning: show the whole first page, if the window holds it.
+        # Paging backward has reached the start. Show a full first page, if one scan can fill it.
         first_page = read_page(rows, walk, size=size)
         if first_page.searched_to is None:
             return first_page
     more = walk.position(found[size - 1]) if len(found) > size else stop
     searched_to = stop if len(found) <= size else None
-    # The way back from an empty page begins with the very row at which this page began.
+    # From an empty page, paging back starts with the row at which this page started.
     back = walk.position(found[0]) if found else start and replace(start, closed=not start.closed)
     if forward:
         return Page(rows=found[:size], before=start and back, after=more, searched_to=searched_to)
@@ -126,7 +130,7 @@ def read_page(
 def _read(
     rows: QuerySet[Any], walk: Walk, *, size: int, start: Position | None, forward: bool
 ) -> tuple[list[Any], Position | None]:
-    """Return up to one row more than ``size``, and where the window ended if it did."""
+    """Return up to ``size + 1`` rows, and the position where the scan stopped if it reached its cap."""
     tracks = [rows.filter(track).order_by(*walk.order(forward=forward)) for track in walk.tracks]
     if start is not None:
         tracks = [track.filter(walk.side(start, beyond=True, forward=forward)) for track in tracks]
@@ -143,22 +147,25 @@ def _read(
 def _merged(
     rows: QuerySet[Any], tracks: Sequence[QuerySet[Any]], walk: Walk, *, size: int, forward: bool
 ) -> list[Any]:
-    """Return the first rows of all tracks together."""
+    """Merge the tracks, and return the first ``size`` rows."""
     if len(tracks) == 1:
         return list(tracks[0][:size])
-    # Only keys are read of what may not be shown.
-    places = _places([track[:size] for track in tracks], walk)
-    places.sort(key=walk.rank, reverse=walk.descending is forward)
-    found = {row.pk: row for row in rows.filter(pk__in=[place.pk for place in places[:size]])}
-    shown = [(found[place.pk], place) for place in places[:size] if place.pk in found]
-    for row, place in shown:
-        # A worker may have changed the row since: keep its position.
-        setattr(row, str(walk.key), place.at)
+    # Read only the positions first, and then load only the rows that will be shown.
+    positions = _places([track[:size] for track in tracks], walk)
+    positions.sort(key=walk.rank, reverse=walk.descending is forward)
+    found = {row.pk: row for row in rows.filter(pk__in=[each.pk for each in positions[:size]])}
+    shown = [(found[each.pk], each) for each in positions[:size] if each.pk in found]
+    for row, position in shown:
+        # A worker may have changed the row between the two queries, so restore the timestamp it sorted by.
+        setattr(row, str(walk.key), position.at)
     return [row for row, _ in shown]
 
 
 def _window_end(tracks: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) -> Position | None:
-    """Return the nearest end of the tracks' shares of the window, None if all tracks end before."""
+    """Return the position where the scan must stop, or None if every track ends before its cap.
+
+    The tracks share ``MAX_SCANNED_ROWS`` equally, and the first track to use up its share stops the scan.
+    """
     if not tracks:
         return None
     last = max(1, WINDOW // len(tracks)) - 1
@@ -168,7 +175,7 @@ def _window_end(tracks: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) -
 
 
 def _places(slices: Sequence[QuerySet[Any]], walk: Walk) -> list[Position]:
-    """Return the positions of these slices' rows, in one round trip if the database can."""
+    """Return the positions of the rows in sliced querysets, with one UNION query if the database can."""
     keys = [rows.values_list(*filter(None, (walk.key, "pk"))) for rows in slices]
     if connections[keys[0].db].features.supports_slicing_ordering_in_compound and len(keys) > 1:
         keys = [keys[0].union(*keys[1:], all=True)]
@@ -176,11 +183,11 @@ def _places(slices: Sequence[QuerySet[Any]], walk: Walk) -> list[Position]:
 
 
 class FirstPage(Paginator):  # type: ignore[type-arg] # not generic at run time
-    """A paginator of one page that counts nothing, for Django's autocomplete."""
+    """A paginator for Django's autocomplete that returns only the first page, and so needs no COUNT."""
 
     @property
     def count(self) -> int:
-        """Return the number of rows on the one page."""
+        """Return the number of rows on the first page."""
         return len(self._rows)
 
     @property
@@ -189,7 +196,7 @@ class FirstPage(Paginator):  # type: ignore[type-arg] # not generic at run time
         return 1
 
     def page(self, number: Any) -> Any:
-        """Return the one page, whichever is asked for."""
+        """Return the first page, whatever number is requested."""
         return DjangoPage(self._rows, 1, self)
 
     @property

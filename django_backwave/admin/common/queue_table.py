@@ -21,7 +21,10 @@ from django_backwave.store.reads.queues import Number
 
 
 class QueueTable:
-    """``jobs_url`` returns the address of the filtered job list; empty if the user may not see that."""
+    """Builds the table of queues with their job counts.
+
+    ``jobs_url`` returns the URL of a filtered job list, or "" if the user may not view jobs.
+    """
 
     def __init__(self, figures: Figures, jobs_url: Callable[[Mapping[str, str]], str]) -> None:
         self._figures, self._jobs_url = figures, jobs_url
@@ -30,7 +33,7 @@ class QueueTable:
         self._words = queue_words(figures)
 
     def queues(self, others: Iterable[str] = ()) -> list[str]:
-        """Return the queues that have anything to show, and these others; first those with a badge."""
+        """Return the queues with jobs or recent activity, plus ``others``. Queues with a badge come first."""
         latest_first = self._figures.queues({*self._work.keys() - {OTHER}, *others})
         return sorted(latest_first, key=lambda queue: queue not in self._words)
 

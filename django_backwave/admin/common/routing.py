@@ -1,4 +1,4 @@
-"""Makes a request work on another database, while users and their permissions stay where they are."""
+"""Routes a request to another jobs database, without moving its queries for users and permissions."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,18 +12,18 @@ from django.db.models import Model
 
 from django_backwave import conf, shards
 
-#: The apps that say who may do what, and log what they did.
+#: The apps for authentication, permissions and the admin log. Their routing must not change.
 _ACCESS_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
 
-#: Within ``working_on``: what ``conf.chosen`` was before, which may be None.
+#: Inside ``using_database``, a 1-tuple with the earlier ``conf.chosen`` (which may be None). Otherwise None.
 _before: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
 
 
 class _Router:
-    """Has an opinion only within ``working_on``.
+    """A database router that is active only inside ``using_database``.
 
-    A project's router may send every model to ``current_shard()``, where a user's key is somebody else's.
-    Loading the user beforehand is not enough: a project's ModelAdmin may ask for the groups at any time.
+    A project's router may send every model to ``current_shard()``, where the same user id belongs to another
+    user. Loading the user beforehand is not enough, because a project's ModelAdmin may query groups later.
     """
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
@@ -52,7 +52,7 @@ _ROUTER = _Router()
 
 @contextmanager
 def working_on(alias: str) -> Iterator[None]:
-    """Take an alias for the jobs' database within a block."""
+    """Use an alias as the jobs' database within a block."""
     if _ROUTER not in router.routers:
         router.routers = [_ROUTER, *router.routers]
     token = _before.set(_before.get() or (conf.chosen.get(),))
@@ -65,7 +65,7 @@ def working_on(alias: str) -> Iterator[None]:
 
 @contextmanager
 def outside() -> Iterator[None]:
-    """Undo ``working_on`` within a block."""
+    """Suspend ``using_database`` within a block, which restores the request's original routing."""
     (alias,) = _before.get() or (conf.chosen.get(),)
     chosen, before = conf.chosen.set(alias), _before.set(None)
     try:

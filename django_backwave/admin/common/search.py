@@ -1,6 +1,6 @@
-"""Finds jobs by a word in their name, their arguments, their key or a tag. No index serves that.
+"""Free-text search in the names, arguments, keys and tags of jobs. This search can't use an index.
 
-MySQL ends a pattern that has tried too many ways. So each begins with plain text, and none has ``.*``.
+MySQL aborts a regex that backtracks too much, so every pattern starts with literal text and avoids ``.*``.
 """
 
 import json
@@ -22,19 +22,19 @@ from django_backwave.core.user_input import cleaned
 from django_backwave.models import Tag
 from django_backwave.models.fields import as_text
 
-#: A longer text is a log line or a list of ids, and no value.
+#: Longer input is assumed to be a log line or a list of ids, and is not searched for as a value.
 LONGEST = 400
 
-#: Up to this many words are also found apart from each other.
+#: A phrase of up to this many words also matches jobs that contain the words separately.
 MOST_WORDS = 4
 
-# What stands around a whole word: 4711 is not in 47110, 0.4711, 4711.5 or the middle of a UUID.
+# Word boundaries, so that 4711 doesn't match 47110, 0.4711, 4711.5 or the middle of a UUID.
 _BEFORE = r"(?:(?<![0-9a-z]{0})(?<![0-9]\.{0})|(?<=\\[nrt]{0}))"
 _AFTER = r"(?![0-9a-z]|\.[0-9]|-(?:[0-9a-f]{4}-){0,2}[0-9a-f]{12})"
 
 
 def with_text(typed: str, *, secrets: bool) -> Q:
-    """Return the condition that a job has a text, or each of its words; an empty one if it can't be a value.
+    """Return the condition that a job contains the phrase or all its words, or an empty Q for unusable input.
 
     Without ``secrets``, the permission to see payloads, only the name is searched.
     """
@@ -52,7 +52,7 @@ def with_text(typed: str, *, secrets: bool) -> Q:
 
 
 def _spellings(text: str) -> list[str]:
-    """Return a text, with the other ways in which such a UUID or telephone number is stored."""
+    """Return the text and, if it is a UUID or a phone number, the other formats in which it may be stored."""
     spellings = [text]
     with suppress(ValueError):
         spellings += [str(UUID(text)), UUID(text).hex]
@@ -63,8 +63,8 @@ def _spellings(text: str) -> list[str]:
 
 def _with_value(text: str) -> Q:
     stored, tag, payload = encode_json(text)[1:-1], Word.parse(text), as_text("payload")
-    # A Celery task has the beginning of its arguments before its message. All of them are in the message's
-    # body, as JSON within JSON within JSON. The headers in between are full of numbers.
+    # A Celery task's payload starts with a truncated repr of its arguments. The full arguments are in the
+    # message body, JSON-encoded three times. Skip the headers in between, whose numbers would match too.
     in_body = encode_json(json.dumps(json.dumps(text)[1:-1])[1:-1])[1:-1]
     beginning = Substr(payload, 1, StrIndex(payload, Value('"message":"')))
     body = Substr(payload, StrIndex(payload, Value(r"\"body\":")))
@@ -73,25 +73,26 @@ def _with_value(text: str) -> Q:
     tags = Tag.objects.filter(
         _in("value", text) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
     )
-    # Not EXISTS, for which PostgreSQL may read the tags of all jobs.
+    # Avoid EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))
     return of_job | of_task | _in("key", text) | is_tagged
 
 
 def _in(column: Any, text: str) -> Q:
-    """Return the condition that a column has a text as a whole word, in upper or lower case."""
+    """Return the condition that a column contains ``text`` as a whole word, ignoring case."""
     lowered = Lower(column, output_field=TextField())
-    # LIKE is many times quicker than a pattern, so it goes first.
+    # LIKE is much faster than a regex, so it filters the rows first.
     part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
     return Q(Contains(lowered, part)) & Q(Regex(lowered, _word(text)))
 
 
 def _word(text: str) -> str:
-    """Return the pattern for a lowered column. Some databases lower only the letters of ASCII."""
+    """Return the regex for a word in a lowercased column. Some databases lowercase only ASCII letters."""
     first = re.split("[^0-9A-Za-z]", text)[0].lower()
     rest = "".join(map(_letter, text[len(first) :]))
     after = _AFTER if text[-1].isascii() and text[-1].isalnum() else ""
-    # What stands before the word is tested behind its first part. A look behind has a bounded length.
+    # The pattern must start with literal text, so the lookbehind for the boundary follows the first letters.
+    # A lookbehind has a maximum length, so it covers at most 100 of them.
     return (first[:100] + _BEFORE.format(first[:100]) + first[100:] if first else "") + rest + after
 
 
@@ -99,5 +100,5 @@ def _letter(letter: str) -> str:
     if letter == "=":  # the list shows an argument as order_id=4711
         return '(?:=|":"?)'
     cases = {letter.lower()} if letter.isascii() else {letter, letter.lower(), letter.upper()}
-    # No class in brackets: MariaDB compares bytes.
+    # Use alternatives, not a character class, because MariaDB compares bytes.
     return re.escape(min(cases)) if len(cases) == 1 else f"(?:{'|'.join(sorted(cases))})"

@@ -1,14 +1,20 @@
-"""What ``table.html`` shows: a table whose rows become cards in a narrow window."""
+"""The data for ``table.html``, a table whose rows become cards on a narrow screen."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-#: The classes of columns.
-TEXT, COUNT, BUTTONS = "", "bw-count", "bw-row-buttons"
+#: The CSS classes of columns.
+TEXT = ""
+COUNT = "bw-count"
+BUTTONS = "bw-row-buttons"
 
 
 class Table(NamedTuple):
-    """``columns`` has each heading with its class. ``empty`` replaces no rows, and ``more`` follows them."""
+    """A table for ``table.html``.
+
+    ``columns`` maps each heading to its CSS class. ``empty`` is shown if there are no rows, and ``more`` is
+    shown below the rows.
+    """
 
     title: Any
     columns: dict[Any, str]
@@ -17,6 +23,6 @@ class Table(NamedTuple):
     more: str = ""
 
     def labelled(self) -> Iterator[tuple[Any, list[tuple[str, str, Any]]]]:
-        """Yield each row's head, and its cells with their columns: a card repeats the headings."""
+        """Yield each row's first cell, and the others as (heading, CSS class, value) for the card layout."""
         for row in self.rows:
             yield row[0], list(zip(self.columns, self.columns.values(), row, strict=True))[1:]

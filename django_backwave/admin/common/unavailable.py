@@ -1,4 +1,4 @@
-"""The page that takes the place of a server error when the database is away or locked."""
+"""The 503 page that replaces a server error when the database is unreachable or locked."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -20,7 +20,7 @@ logger = get_logger("monitoring")
 
 
 def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) -> HttpResponse:
-    """Log a database's error, and return the page that tells of it."""
+    """Log a database error, and return the 503 page that reports it."""
     line = "action=admin_unavailable database=%s error=%s: %s"
     logger.warning(line, alias, type(error).__name__, one_line(error), exc_info=error)
     request.current_app = site.name
@@ -40,20 +40,20 @@ def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) ->
 
 
 def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
-    """Make a view wait for SQLite's write lock, and answer with that page if it gives up waiting for one."""
+    """Wrap a view so that a POST waits for SQLite's write lock, and a lock timeout gives the 503 page."""
 
     @wraps(view)
-    def answering(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
-            # Under ATOMIC_REQUESTS it would be too late once the session and the user have been read.
+            # Under ATOMIC_REQUESTS, the lock must be taken before the session and the user are read.
             if request.method == "POST":
                 will_write(jobs_database())
             return view(request, *args, **kwargs)
         except OperationalError as error:
-            # Under ATOMIC_REQUESTS the error must go on, to roll the request's transactions back.
+            # Under ATOMIC_REQUESTS the error must propagate, to roll back the request's transactions.
             in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
             if in_transaction or not lock_timed_out(error):
                 raise
             return page(request, site, jobs_database(), error)
 
-    return answering
+    return wrapper

@@ -14,17 +14,17 @@ from django_backwave.store.database.timeouts import time_limit
 #: A project uses a feature if its table has a row.
 _OPTIONAL: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
 
-#: Seconds for the query.
+#: The timeout of the query that looks for empty tables.
 _TIME_LIMIT = 0.5
 
-#: The last answer for each database. The pages of other apps take it, so that they send no query of ours.
+#: The last result for each database. Other apps' admin pages reuse it, so that they make no extra query.
 _unused: dict[str, set[type[Model]]] = {}
 
 
 def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
     """Whether the feature of a model's table is known to be unused."""
     using, state = jobs_database(), vars(request)
-    # Only over an open connection: the admin's index must not wait for a database that is away.
+    # Use only a connection that is already open, so the admin index never waits for an unreachable database.
     is_open = connections[using].connection is not None
     if is_open and "backwave_looked" not in state and _is_ours(request, site):
         state["backwave_looked"] = True
@@ -33,7 +33,7 @@ def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
 
 
 def _is_ours(request: HttpRequest, site: str) -> bool:
-    """Whether it asks for the index of this site, or for one of our pages there."""
+    """Whether the request is for this site's index or for one of its BackWave pages."""
     if (match := request.resolver_match) is None or match.namespaces[-1:] != [site]:
         return False
     names = (match.url_name or "", match.kwargs.get("app_label", ""))

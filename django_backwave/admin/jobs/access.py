@@ -1,4 +1,4 @@
-"""What a user may see of jobs, and do to them. A project's own ``JobAdmin`` may override each rule."""
+"""The permissions to view jobs and operate on them. A project's ``JobAdmin`` subclass may override each."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ else:
     job_rows = later("admin.jobs.list_cells")
     operations = later("admin.jobs.operations")
 
-#: Columns that need ``view_payload``; they may be large, too, and no list reads them.
+#: The columns that need ``view_payload``. They can also be large, so lists never load them.
 _SECRET = ("payload", "output", "cause", "headers")
 
 
 class JobAccess(ReadOnlyAdmin):
-    """The part of ``JobAdmin`` that its further pages need."""
+    """The base class of ``JobAdmin``, with the permission checks that the other job modules use."""
 
     list_defer = _SECRET
 
@@ -36,7 +36,7 @@ class JobAccess(ReadOnlyAdmin):
         return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET)
 
     def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.Details]:
-        """Return what rows show of jobs. Secrets only of those whose own page would show them."""
+        """Return the extra data for list rows. Secrets are included only for jobs that the user may open."""
         secrets = request.user.has_perm(VIEW_PAYLOAD)
         return job_rows.details(
             jobs,
@@ -46,7 +46,7 @@ class JobAccess(ReadOnlyAdmin):
         )
 
     def filters_by_phase(self, request: HttpRequest) -> bool:
-        """Whether the list takes a phase as ``state``. A project's own filter may not, or mean another."""
+        """Whether the ``state`` parameter accepts phases. A project's replacement for StateFilter may not."""
         return StateFilter in self.get_list_filter(request)
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
@@ -66,7 +66,7 @@ class JobAccess(ReadOnlyAdmin):
         return request.user.has_perm(OPERATE)
 
     def allows(self, request: HttpRequest, operation: operations.Operation) -> bool:
-        """Whether the user may do it, by the methods above: a project may override them."""
+        """Whether the user may perform an operation, according to the overridable methods above."""
         if operation is operations.DISCARD:
             return self.has_discard_permission(request)
         if operation.permission == operations.CANCEL.permission:
@@ -76,7 +76,7 @@ class JobAccess(ReadOnlyAdmin):
         return self.has_operate_permission(request)
 
     def visible(self, request: HttpRequest) -> Q:
-        """Return the condition that the user sees a job: a project may override ``get_queryset``, too."""
+        """Return the condition for the visible jobs. It is empty unless ``get_queryset`` is overridden."""
         if type(self).get_queryset is JobAccess.get_queryset:
             return Q()
         return Q(pk__in=self.get_queryset(request).order_by().values("pk"))

@@ -21,15 +21,18 @@ from django_backwave.features.logs import reads, text
 from django_backwave.models import Attempt, Job
 from django_backwave.store.reads import lookups
 
-#: Seconds between two requests of an open page: while its job runs or is about to, and while it waits.
-OFTEN, SELDOM = 2, 10
+#: How often an open page polls while its job is running or about to start.
+OFTEN = 2
+
+#: How often an open page polls while its job waits.
+SELDOM = 10
 
 _TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptPart:
-    """One attempt as the page shows it. ``no_log`` says why it has none."""
+    """One attempt, ready for the template. ``no_log`` explains why the attempt has no log."""
 
     number: int
     badge: SafeString
@@ -43,7 +46,10 @@ class AttemptPart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempts:
-    """The page asks for ``latest`` again in ``every`` seconds, and loads anew if ``stage`` has changed."""
+    """A job's attempts, ready for the template.
+
+    The page polls for ``latest`` every ``every`` seconds, and reloads when ``stage`` changes.
+    """
 
     latest: AttemptPart | None
     earlier: list[AttemptPart]
@@ -72,13 +78,13 @@ def of(job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_A
 
 
 def log_block(log: str) -> SafeString:
-    """Return a log in a box, with its times in the current time zone."""
+    """Render a log in a box, with its times in the current time zone."""
 
-    def start(found: Any) -> str:
+    def format_prefix(found: Any) -> str:
         at = display.time_of_day(for_users(datetime.fromisoformat(found[1])))
         return f'{at} <span class="bw-level bw-{_TONES.get(found[2], "plain")}">{found[2]}</span>'
 
-    marked = mark_safe(text.START.sub(start, escape(log)))  # noqa: S308 - it was escaped first
+    marked = mark_safe(text.START.sub(format_prefix, escape(log)))  # noqa: S308 - the log is escaped first
     return format_html('<pre class="bw-pre bw-log" tabindex="0">{}</pre>', marked)
 
 
@@ -101,7 +107,7 @@ def _why_no_log(ended: Attempt | None, *, secrets: bool) -> Any:
 def _every(job: Job, now: datetime) -> int | None:
     if conf.kept_logs() == "off":
         return None
-    if job.finished_at is not None:  # the last lines are written just after the outcome
+    if job.finished_at is not None:  # poll briefly: the last log lines are written just after the outcome
         return OFTEN if 0 <= seconds_between(job.finished_at, now) < 2 * OFTEN else None
     is_near = display.state_of(job) is JobState.RUNNING or abs(seconds_between(now, job.due_at)) < SELDOM
     return OFTEN if is_near else SELDOM
@@ -114,7 +120,9 @@ def _running(job: Job, now: datetime) -> AttemptPart:
 
 def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
     outcome = attempt.outcome
-    tone = "good" if outcome == AttemptOutcome.SUCCEEDED else "bad" if outcome in FAILURES else "quiet"
+    tone = "bad" if outcome in FAILURES else "quiet"
+    if outcome == AttemptOutcome.SUCCEEDED:
+        tone = "good"
     facts: list[tuple[str, Any]] = [
         (_("Started"), display.instant(attempt.started_at)),
         (_("Ended"), display.instant_and_relative(attempt.finished_at, now)),

@@ -1,6 +1,6 @@
-"""Cancel, requeue or discard all that a list's filters match: a page says how many, and does it in slices.
+"""Cancels, requeues or discards all jobs that match a list's filters, after confirming their number.
 
-Each request commits a few slices and then offers to continue, so that it doesn't time out.
+Each request commits a few batches and then offers to continue, so that no request times out.
 """
 
 from __future__ import annotations
@@ -57,13 +57,16 @@ from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
 from django_backwave.store.operate import bulk as store
 
-#: The most slices that one request changes, and the most windows that it searches.
-SLICES, LOOKS = 5, 40
+#: The maximum number of batches that one request changes.
+SLICES = 5
 
-#: The check boxes, whose answers are passed on from request to request.
+#: The maximum number of scans in one request, including scans that find no matching job.
+LOOKS = 40
+
+#: The checkboxes whose values are carried over from one request to the next.
 _BOXES = ("keep_failures", "spare_outdated", "spare_cancelled", "done")
 
-#: The filters that can be turned into a condition, each with its label. With any other, nothing is offered.
+#: The filters that bulk operations support, each with its label. Any other filter disables the operations.
 KNOWN = {
     str(each.parameter_name): (each, label)
     for each, label in (
@@ -80,7 +83,7 @@ KNOWN = {
     )
 }
 
-#: The page's title, what will happen, and the button.
+#: For each operation: the page's title, a description of the effect, and the button's label.
 _TEXTS = {
     CANCEL.verb: (
         gettext_lazy("Cancel all that match"),
@@ -111,7 +114,7 @@ _TEXTS = {
 
 
 def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]:
-    """Return what to offer below a list, each with its address."""
+    """Return the label and URL of each bulk operation to offer below the job list."""
     query = request.GET.copy()
     for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
         query.pop(name, None)
@@ -131,7 +134,7 @@ def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]
 
 
 def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Operation) -> HttpResponse:
-    """Ask on GET; on POST do some slices, and ask whether to go on until all is done."""
+    """Ask for confirmation on GET. On POST, run a few batches, and offer to continue if jobs remain."""
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
     if (chosen := _chosen(request.GET, request, model_admin)) is None:
@@ -162,13 +165,13 @@ def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Opera
 
 
 def _shuffles_ids(connection: Any) -> bool:
-    """Whether the server sorts UUIDs by their last bytes (MDEV-29959), so that a new id is not the last."""
+    """Whether the server sorts UUIDs by their last bytes (MDEV-29959), so that new ids don't sort last."""
     version = connection.mysql_version if getattr(connection, "mysql_is_mariadb", False) else ()
     return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
 
 
 def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callable[..., store.Slice]:
-    """Return what does one slice. Raises ValidationError."""
+    """Return a function that runs the operation on one batch. Raises ValidationError for an invalid form."""
     options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
     if operation is CANCEL:
         return partial(store.cancel_step, chosen.where, **options)
@@ -180,20 +183,21 @@ def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callab
 
 
 def _work(
-    request: HttpRequest, operation: Operation, do_slice: Callable[..., store.Slice], before: UUID | None
+    request: HttpRequest, operation: Operation, run_batch: Callable[..., store.Slice], before: UUID | None
 ) -> tuple[dict[UUID, Enum], UUID | None]:
-    """Do what one request may do; return its results, and where the next one goes on, None if all is done."""
+    """Run one request's batches. Return their results and the id to continue from, or None if finished."""
     results: dict[UUID, Enum] = {}
-    slices = looks = 0
-    while slices < SLICES and looks < LOOKS:
-        step = do_slice(before=before)
+    batches = scans = 0
+    while batches < SLICES and scans < LOOKS:
+        step = run_batch(before=before)
         log(request, operation, step.results)
         results |= step.results
         before = step.before
         if before is None:
             break
-        slices += bool(step.results)
-        looks += 1
+        if step.results:
+            batches += 1
+        scans += 1
     return results, before
 
 
@@ -238,7 +242,7 @@ def _page(
 
 
 def _so_far(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
-    """Read what earlier requests have done."""
+    """Return the counts and the position that earlier requests left in the form's hidden fields."""
     try:
         counts = Counter({result: int(form.get(result.name) or 0) for result in operation.single})
         before = UUID(str(form["before"])) if form.get("before") else None
@@ -248,7 +252,7 @@ def _so_far(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID 
 
 
 class _Chosen(NamedTuple):
-    """The jobs that the list's filters select, as far as the user may see them."""
+    """The jobs that match the list's filters and that the user may see."""
 
     where: Q
     state: JobState | None
@@ -256,7 +260,7 @@ class _Chosen(NamedTuple):
 
 
 def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _Chosen | None:
-    """Read the filters as the list does; return None if one of them can't be used here."""
+    """Parse the list's filters. Return None if one is invalid, unsupported or not allowed for this user."""
     if not set(query) <= set(KNOWN):
         return None
     if "tag" in query and not request.user.has_perm(VIEW_PAYLOAD):
@@ -288,7 +292,7 @@ def _in_words(name: str, value: str) -> Any:
 
 
 def _start(operation: Operation, chosen: _Chosen) -> tuple[UUID, store.Count]:
-    """Return where to begin and how many jobs match. Jobs that come up after the count are left alone."""
+    """Return the id to start from and the number of matching jobs. Jobs that match later are left alone."""
     using = jobs_database()
     if operation is CANCEL:
         return new_id(), store.count(chosen.where & store.CANCELLABLE, using=using)
@@ -298,7 +302,7 @@ def _start(operation: Operation, chosen: _Chosen) -> tuple[UUID, store.Count]:
 
 
 def _cancelled(chosen: _Chosen) -> str:
-    """Say how many of the jobs were cancelled or have expired, or nothing if there are none."""
+    """Describe how many of the selected jobs were cancelled or expired, or return "" if there are none."""
     where = chosen.where & store.STOPPED
     found = store.count_requeueable(where, state=JobState.CANCELLED, using=jobs_database())
     return _total(found) if found.number or not found.exact else ""

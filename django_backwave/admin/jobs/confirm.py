@@ -1,4 +1,4 @@
-"""The page that asks before a discard, a repeat, a run without parents, or a requeue of old generations."""
+"""The confirmation page for a discard, "Run again", "Run now", or a requeue of old generations."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from django_backwave.monitoring.reads import latches
 from django_backwave.store.latches import add
 from django_backwave.store.operate import inherited_values
 
-#: The field by which the list's action knows that the question has been answered.
+#: The hidden form field that tells a list action that the user has confirmed.
 CONFIRMED = "confirmed"
 
 
 def asks_about(operation: Operation, job: Job) -> bool:
-    """Whether the operation asks first, and could change this job."""
+    """Whether the operation needs confirmation and could change this job."""
     if operation is DISCARD:
         return job.state in GIVEN_UP
     if operation is RUN_NOW:
@@ -46,9 +46,9 @@ def page(
     hidden: Collection[tuple[str, Any]] = (),
     old: Table | None = None,
 ) -> HttpResponse:
-    """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values.
+    """Show the jobs and the operation's effect. The form posts to the same URL, with the ``hidden`` values.
 
-    ``old``: those of them whose key has a newer job.
+    ``old`` is the table of the selected jobs whose key has a newer job.
     """
     count = len(job_ids)
     if operation is DISCARD:
@@ -114,11 +114,12 @@ def _children(job_ids: Collection[UUID]) -> str:
         "done by hand.",
         count,
     )
-    return text % {"count": f"{count:,}{'+' * (count == MOST_PARENTS)}"}
+    suffix = "+" if count == MOST_PARENTS else ""
+    return text % {"count": f"{count:,}{suffix}"}
 
 
 def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
-    """Return id, name and state of those jobs that the user may see, as the list shows them."""
+    """Return the id, name and state cells of each given job that the user may see."""
     visible: Any = model_admin.get_queryset(request)
     jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).order_by("-pk"))
     details, site = model_admin.details(request, jobs), model_admin.admin_site.name

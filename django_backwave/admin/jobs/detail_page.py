@@ -66,7 +66,7 @@ class JobPage:
 def job_page(
     job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], visible: Q, site: str, using: str
 ) -> JobPage:
-    """Read what else belongs to a job, and lay it out.
+    """Read a job's related rows, and build the contents of its detail page.
 
     Without ``secrets``, the permission to see payloads, neither arguments nor headers, tags, output, cause,
     messages, tracebacks and logs are read from the database.
@@ -77,7 +77,7 @@ def job_page(
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
     can_start_sooner = not job.sequence if waits_for_jobs else job.due_at > now
-    tried = attempts.of(job, now=now, secrets=secrets, using=using)
+    history = attempts.of(job, now=now, secrets=secrets, using=using)
     phase = phases_of([job], using=using, now=now).get(job.pk)
     return JobPage(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job, phase),
@@ -99,14 +99,14 @@ def job_page(
         tags=display.tags(_words(job.pk, using)) if secrets else "",
         headers=display.pretty(job.headers) if secrets and job.headers else "",
         output=_output(job, secrets=secrets),
-        cause=_cause(job, tried.latest) if secrets else "",
-        attempts=tried,
+        cause=_cause(job, history.latest) if secrets else "",
+        attempts=history,
         actions=[_action(action) for action in lookups.actions_on(job.pk, using=using)],
     )
 
 
 def took(job: Any, now: datetime, *, is_discarded: bool = False) -> str:
-    """Return how long the handler ran, or has been running; the age of a waiting or discarded job."""
+    """Return the handler's run time so far, or the job's age if it is waiting or was discarded."""
     if (display.state_of(job) is not JobState.RUNNING and not job.finished_at) or is_discarded:
         return _("%(duration)s old") % {"duration": duration(seconds_between(job.enqueued_at, now))}
     if not job.started_at:
@@ -116,16 +116,16 @@ def took(job: Any, now: datetime, *, is_discarded: bool = False) -> str:
 
 
 def for_user(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
-    """Return reasons as a user may see them: only operators learn which connection has locked a job."""
+    """Redact reasons for this user: only operators may see which connection has locked a job."""
     return [reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
-def _unless_hidden(said: Reason, visible: Q, using: str) -> Reason:
+def _unless_hidden(original: Reason, visible: Q, using: str) -> Reason:
     """Replace a reason that names a job which the project's ``get_queryset`` hides from the user."""
-    ids = [said.values[name] for name in ("job", "child") if name in said.values]
+    ids = [original.values[name] for name in ("job", "child") if name in original.values]
     if visible and ids and Job.objects.using(using).filter(~visible, pk__in=ids).exists():
-        return replace(reason("hidden"), act=said.act)
-    return said
+        return replace(reason("hidden"), act=original.act)
+    return original
 
 
 def _facts(job: Job, now: datetime) -> Facts:
@@ -151,7 +151,7 @@ def _facts(job: Job, now: datetime) -> Facts:
         facts.append((_("Ran for"), duration(seconds_between(job.started_at, job.finished_at))))
     if job.schema is not None:
         facts.append((_("Schema"), job.schema))
-    # Celery decides when a task is retried, and a worker may give it a time limit that the row lacks.
+    # For a Celery task, Celery decides about retries, and a worker may apply a timeout that is not stored.
     is_celery = job.schema == celery.SCHEMA
     if not is_celery:
         facts.append((_("Backoff"), display.backoff(job)))
@@ -180,7 +180,7 @@ def _sequence(job: Job, site: str) -> Facts:
 
 
 def _progress(job: Job, now: datetime, *, secrets: bool) -> Facts:
-    """Return the handler's latest progress. Its message is as secret as the output."""
+    """Return the rows for the handler's latest progress. The message needs ``secrets``, like the output."""
     progress = Progress.read(job.progress)
     if progress is None:
         return []
@@ -204,7 +204,7 @@ def _lease(job: Job, now: datetime, using: str) -> Facts:
 
 
 def seen(worker: Worker | None, now: datetime) -> SafeString | str:
-    """Return when a worker was last heard of."""
+    """Render when a worker was last seen."""
     if worker is None:
         return display.badge(_("unknown"), "quiet")
     return display.instant_and_relative(worker.seen_at, now)
@@ -228,7 +228,7 @@ def _action(action: Action) -> tuple[Any, ...]:
 
 
 def verb(action: Action) -> str:
-    """Return what was done, in the reader's language."""
+    """Return the translated name of an action's operation."""
     known = {
         "enqueue": _("enqueue"),
         "cancel": _("cancel"),
@@ -254,7 +254,7 @@ def verb(action: Action) -> str:
 
 
 def result(action: Action) -> str:
-    """Return what came of it, in the reader's language."""
+    """Return the translated result of an action, with its details."""
     known = {
         "cancelled": _("cancelled"),
         "asked to stop": _("asked to stop"),
@@ -272,7 +272,7 @@ def result(action: Action) -> str:
         "enqueued": _("enqueued"),
         "job exists": _("job exists"),
     }
-    told = known.get(action.result, action.result)
+    label = known.get(action.result, action.result)
     if action.job_id is not None and action.queue:
-        return _("%(result)s, to the queue %(queue)s") % {"result": told, "queue": action.queue}
-    return f"{told}: {action.detail}" if action.detail else told
+        return _("%(result)s, to the queue %(queue)s") % {"result": label, "queue": action.queue}
+    return f"{label}: {action.detail}" if action.detail else label

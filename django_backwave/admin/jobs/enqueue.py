@@ -42,14 +42,14 @@ ENQUEUE = "django_backwave.enqueue_job"
 
 
 def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
-    """Show the empty form, or the one that a job fills in, and enqueue what it says."""
+    """Show the enqueue form, either empty or prefilled from an existing job, and enqueue on a valid POST."""
     source = _source(jobs, request, object_id)
     context: dict[str, Any] = {"names": storable_names()}
     if name := source.name if source else request.GET.get("job"):
         try:
             task = _task(name, source)
             before = call_in(encode_json(source.payload)) if source else None
-            kept = _kept(source) if source else {}
+            inherited = _kept(source) if source else {}
         except ValueError as error:  # InvalidJob, or a damaged payload
             messages.error(request, str(error))
         else:
@@ -57,7 +57,7 @@ def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None
             call = None
             try:
                 if form.is_valid():
-                    command = _command(task, form, kept)
+                    command = _command(task, form, inherited)
                     if not form.has_guesses or request.POST.get("seen") == command.digest:
                         return _enqueue(jobs, request, task, command, source)
                     text = display.call(name, decode_json(command.job.payload))
@@ -95,19 +95,19 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
     if source is None:
         return task
     options = {option: getattr(source, field) for option, field in OPTIONS.items()}
-    if source.sequence and task.sequence is None:  # it came from ``using()``
+    if source.sequence and task.sequence is None:  # the sequence was set with ``using()``
         options["sequence"] = FixedKey(source.sequence)
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
 
 def _kept(source: Job) -> dict[str, Any]:
-    """Return the earliest time and the parents of a copy."""
+    """Return the fields that a copy inherits from its source: ``run_after`` and the parents."""
     using = jobs_database()
     return inherited_values.for_copies([source.pk], clock.read(using), using=using)[source.pk]
 
 
 def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
-    """Yield how the new job could do work too early, or repeat work that was meant to be done once."""
+    """Yield warnings if the new job could run too early, or repeat work that should be done only once."""
     if task.key is not None and task.on_conflict == OnConflict.REPLACE:
         yield _("If a job with the same key is waiting, this replaces its arguments and its due time.")
     if source is None:
@@ -121,24 +121,27 @@ def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 
 
-def _command(task: BackWaveTask, form: CallForm, kept: dict[str, Any]) -> Command:
-    """Return the enqueue, with one id for each form and what was typed into it."""
+def _command(task: BackWaveTask, form: CallForm, inherited: dict[str, Any]) -> Command:
+    """Build the enqueue command.
+
+    The job's id is derived from the form's token and input, so submitting the form twice enqueues one job.
+    """
     command = task.prepare(*form.call.args, **form.call.kwargs).command()
-    if command.job.sequence and kept.get("after"):
+    if command.job.sequence and inherited.get("after"):
         raise InvalidJob(_("That job has parents, which a job in a sequence can't have."))
-    # The usual digest covers the headers, in which a trace id differs at the second click.
+    # The command's own digest includes the headers, whose trace id would differ on a second submission.
     typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
     job_id = UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16))
-    return command._replace(job=command.job._replace(id=job_id, **kept), digest=digest)
+    return command._replace(job=command.job._replace(id=job_id, **inherited), digest=digest)
 
 
 def _enqueue(
     jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, command: Command, source: Job | None
 ) -> HttpResponse:
-    """Enqueue, unless this is a second click, and show the job."""
+    """Enqueue the job, unless the form was already submitted, and redirect to the job's page."""
     using, backend, new = jobs_database(), backend_for(task), command.job
-    if source is not None:  # the work is for that job's tenant, and not for this request's
+    if source is not None:  # a copy works for the source's tenant, so it keeps those headers and tags
         tags = {*new.tags, *((each.key, each.value) for each in lookups.tags_of(source.pk, using=using))}
         new = new._replace(headers=source.headers and encode_json(source.headers), tags=tuple(sorted(tags)))
     try:

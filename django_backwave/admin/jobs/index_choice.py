@@ -1,4 +1,4 @@
-"""Chooses the index along which the list of jobs is read, for the values of its filters."""
+"""Chooses the index that the job list pages through, depending on the values of its filters."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -29,7 +29,7 @@ from django_backwave.store.reads.failures import failed_with
 
 type Values = Mapping[str, str | None]
 
-#: Up to this many waiting jobs are found by their own index, which has them in no order that a list can use.
+#: The maximum number of ids read from the index of waiting jobs. That index has no order that a list can use.
 MOST_WAITING = 1_000
 
 _STATE_OF_WAITS = {
@@ -42,43 +42,45 @@ _STATE_OF_WAITS = {
 
 
 def of_jobs(values: Values) -> Walk:
-    """Choose an order that an index serves. Other conditions are searched for in a window.
+    """Choose a sort order that has an index. Conditions without an index are tested in a bounded scan.
 
-    All jobs: newest first. Ended ones: last ended first. Running ones: first to lose their lease first.
-    Ready ones: first due first, merged from one track for each queue and priority. With a tag or a key,
-    and waiting ones: newest first.
+    - Finished jobs: the most recently finished first.
+    - Running jobs: the earliest lease expiry first.
+    - Ready jobs: the earliest due time first, merged from one index range per queue and priority.
+    - All jobs, waiting jobs, and jobs with a tag or a key: the newest first.
     """
     chosen, waits = STATES.get(values.get("state") or ""), values.get("waits")
     state = _STATE_OF_WAITS[waits] if waits else chosen
     if chosen not in (None, state):
         return Walk(tracks=())
-    searched = _searched(values)
+    unindexed = _searched(values)
     queue = Q(queue=values["queue"]) if values.get("queue") else Q()
     lane = job_list.of_lane(values["lane"] or "") if values.get("lane") else Q()
-    kind = waiting_for(waits) if waits else Q() if state is None else Q(state=state.value)
+    in_state = Q() if state is None else Q(state=state.value)
+    kind = waiting_for(waits) if waits else in_state
     kind &= _due_in_phase(values)
-    everything = kind & queue & lane & searched & _times(values)
-    if few := _few(values):
-        return Walk(tracks=(few & everything,))
-    if waits == "held":  # found from the failed jobs, by an index of their own
+    everything = kind & queue & lane & unindexed & _times(values)
+    if selective := _few(values):
+        return Walk(tracks=(selective & everything,))
+    if waits == "held":  # these jobs are found through their failed parents, which have an index
         return Walk(tracks=(everything,))
     if state is JobState.WAITING:
-        # The released list of all waiting jobs has every one of them, and a search must miss none.
-        may_cut = bool(waits or lane) and not (searched or _times(values))
+        # Never truncate the plain list of waiting jobs (earlier releases show them all), or a search.
+        may_cut = bool(waits or lane) and not (unindexed or _times(values))
         return _of_waiting(kind & queue & lane, everything, may_cut=may_cut)
     if state is JobState.READY and (tracks := _ready_tracks(values, kind)) is not None:
-        return Walk(key="due_at", descending=False, tracks=tracks, rest=lane & searched)
+        return Walk(key="due_at", descending=False, tracks=tracks, rest=lane & unindexed)
     if state is JobState.RUNNING:
-        rest = queue & lane & searched & _times(values)
+        rest = queue & lane & unindexed & _times(values)
         return Walk(key="lease_expires_at", descending=False, tracks=(kind,), rest=rest)
     if state is not None and state.is_terminal:
         ended = kind & Q(finished_at__isnull=False) & _times(values, "finished_at")
-        return Walk(key="finished_at", tracks=(ended,), rest=queue & lane & searched)
+        return Walk(key="finished_at", tracks=(ended,), rest=queue & lane & unindexed)
     return Walk(rest=everything)
 
 
 def _searched(values: Values) -> Q:
-    """Return the conditions that no index ever serves."""
+    """Return the conditions of the filters that can never use an index."""
     name, job, error, sequence = (values.get(each) for each in ("name", "job", "error", "sequence"))
     found = name_contains(name) if name else Q()
     found &= named(job) if job else Q()
@@ -95,7 +97,7 @@ def _due_in_phase(values: Values) -> Q:
 
 
 def _times(values: Values, column: str | None = None) -> Q:
-    """Return the bounds of the time; on one ``column`` if the state says which one the list shows."""
+    """Return the since and until conditions. Pass ``column`` if the state determines which time applies."""
     found = Q()
     for each in (SinceFilter, UntilFilter):
         if value := values.get(str(each.parameter_name)):
@@ -105,19 +107,19 @@ def _times(values: Values, column: str | None = None) -> Q:
 
 def _few(values: Values) -> Q:
     """Return the conditions that find jobs by an index of their own: tag, key, parent and child."""
-    few = Q()
+    condition = Q()
     if tag := values.get("tag"):
-        few &= Q(pk__in=jobs_tagged(tag))
+        condition &= Q(pk__in=jobs_tagged(tag))
     if key := values.get("key"):
-        few &= Q(pk__in=jobs_keyed(key, values.get("queue")))
+        condition &= Q(pk__in=jobs_keyed(key, values.get("queue")))
     for each in (ParentFilter, ChildFilter):
         if relative := values.get(str(each.parameter_name)):
-            few &= related(relative, each.side)
-    return few
+            condition &= related(relative, each.side)
+    return condition
 
 
 def _ready_tracks(values: Values, kind: Q) -> tuple[Q, ...] | None:
-    """Return a track for each queue and priority, None if they are too many."""
+    """Return one index range for each queue and priority with ready jobs, or None if there are too many."""
     pairs = lookups.ready_tracks(queue=values.get("queue"), limit=MOST_TRACKS + 1, using=jobs_database())
     if len(pairs) > MOST_TRACKS:
         return None
@@ -126,7 +128,7 @@ def _ready_tracks(values: Values, kind: Q) -> tuple[Q, ...] | None:
 
 
 def _of_waiting(indexed: Q, everything: Q, *, may_cut: bool) -> Walk:
-    """Take waiting jobs from their index, because millions of newer jobs may hide them from a search."""
+    """Read waiting jobs from their own index, because a bounded scan may find only millions of newer jobs."""
     ids = job_list.first_waiting(indexed, most=MOST_WAITING + 1, using=jobs_database())
     walk = Walk(tracks=(Q(pk__in=ids[:MOST_WAITING]) & everything,))
     if len(ids) <= MOST_WAITING:

@@ -21,7 +21,7 @@ from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.store.reads import generations
 
-#: How many generations a page lists, the newest of them.
+#: How many of the newest generations the panel lists.
 MOST = 20
 
 _TERMINAL = [state.value for state in TERMINAL]
@@ -29,7 +29,7 @@ _TERMINAL = [state.value for state in TERMINAL]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """One generation: whether it is the job whose page this is, and its cells."""
+    """The table row for one generation. ``here`` marks the job whose page is being shown."""
 
     here: bool
     cells: tuple[Any, ...]
@@ -37,7 +37,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPart:
-    """The page's part about the key. ``all_url``: the list of all generations, if there are more."""
+    """The key panel, ready for the template. ``all_url`` links to all generations if some are not listed."""
 
     facts: Facts
     rows: list[Row]
@@ -49,21 +49,21 @@ class KeyPart:
 
 
 def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -> KeyPart | None:
-    """Read what is known of a job's key, None if it has none. ``site``: where links lead."""
+    """Build the panel for a job's key, or return None if it has no key. ``site`` names the admin site."""
     if job.key is None:
         return None
     row = generations.row(job.queue, job.key, using=using)
-    there = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
+    listed = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
     unfinished = generations.unfinished(job.queue, job.key, using=using)
-    phases = phases_of([*there, unfinished] if unfinished else there, using=using, now=now)
+    phases = phases_of([*listed, unfinished] if unfinished else listed, using=using, now=now)
     newer = row.job_id if row and row.job_id != job.pk else None
-    every = list_address(job.queue, job.key, site)
-    is_only_job = job.generation == 1 and newer is None and len(there) <= 1
-    facts: Facts = [(_("Key"), linked(every, format_html("<code>{}</code>", job.key)))]
+    list_url = list_address(job.queue, job.key, site)
+    is_only_job = job.generation == 1 and newer is None and len(listed) <= 1
+    facts: Facts = [(_("Key"), linked(list_url, format_html("<code>{}</code>", job.key)))]
     if not is_only_job:
         facts.append((_("Generation"), job.generation))
     facts += [
-        (_("Leads to"), _leads_to(job, row, unfinished, there, phases, site)),
+        (_("Leads to"), _leads_to(job, row, unfinished, listed, phases, site)),
         (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
     ]
     if row is not None:
@@ -72,11 +72,11 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
         facts=facts,
         rows=[]
         if is_only_job
-        else [_row(each, phases.get(each.pk), job, now, site) for each in there[:MOST]],
-        all_url=every if len(there) > MOST else "",
+        else [_row(each, phases.get(each.pk), job, now, site) for each in listed[:MOST]],
+        all_url=list_url if len(listed) > MOST else "",
         busy=_busy(job, unfinished),
         has_newer=newer is not None,
-        runs_after_newer=newer is not None and job.state not in _TERMINAL and _has_ended(newer, there),
+        runs_after_newer=newer is not None and job.state not in _TERMINAL and _has_ended(newer, listed),
         may_run_again=may_run and unfinished is None and job.state in _TERMINAL,
     )
 
@@ -85,27 +85,27 @@ def _leads_to(
     job: Job,
     row: Key | None,
     unfinished: Job | None,
-    there: Sequence[Job],
+    listed: Sequence[Job],
     phases: dict[UUID, ReadyPhase],
     site: str,
 ) -> Any:
-    """Return what an enqueue meets: the newest unfinished generation, or else the newest."""
-    if unfinished is None and row is not None and row.job_id not in {each.pk for each in there}:
+    """Render the job that a new enqueue would find: the newest unfinished generation, or else the newest."""
+    if unfinished is None and row is not None and row.job_id not in {each.pk for each in listed}:
         return pruned(row)
-    current = unfinished or next(iter(there), None)
+    current = unfinished or next(iter(listed), None)
     if current is None or current.pk == job.pk:
         return _("this job")
     return format_html("{} {}", _linked(current, site), display.state_badge(current, phases.get(current.pk)))
 
 
 def pruned(key: Key) -> SafeString:
-    """Return the last generation of a key whose job is gone, and how that ended."""
+    """Render the number and final state of a key's last generation, whose job was pruned."""
     text = _("generation %(number)s, pruned") % {"number": key.generation}
     return format_html("{} {}", text, display.ended_as(key.settled_as))
 
 
 def remembered(key: Key, now: datetime) -> Any:
-    """Return until when a key is remembered."""
+    """Render how long a key is remembered."""
     if key.forget_at is None:
         return _("forever")
     if seconds_between(now, key.forget_at) <= 0:
@@ -113,9 +113,9 @@ def remembered(key: Key, now: datetime) -> Any:
     return display.instant_and_relative(key.forget_at, now)
 
 
-def _has_ended(job_id: UUID, there: Sequence[Job]) -> bool:
-    """A generation that is not there has been pruned, and so has ended too."""
-    return all(each.state in _TERMINAL for each in there if each.pk == job_id)
+def _has_ended(job_id: UUID, listed: Sequence[Job]) -> bool:
+    """Whether a generation has ended. One that is not listed was pruned, so it has ended too."""
+    return all(each.state in _TERMINAL for each in listed if each.pk == job_id)
 
 
 def _busy(job: Job, unfinished: Job | None) -> str:
@@ -146,12 +146,12 @@ def _linked(job: Job, site: str) -> SafeString:
 
 
 def list_address(queue: str, key: str, site: str) -> str:
-    """Return the address of the list of a key's generations."""
+    """Return the URL of the job list, filtered to a key's generations."""
     return address("job_changelist", site=site, query={"queue": queue, "key": key})
 
 
 def prepared(job: Job, *, now: datetime, using: str) -> Facts:
-    """Return what is known of the prepared enqueue that fixed a job's id, if there was one."""
+    """Return the rows that describe the prepared enqueue of this job id, if there was one."""
     operation = generations.operation_of(job.pk, using=using)
     if operation is None:
         return []

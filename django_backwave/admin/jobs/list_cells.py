@@ -1,4 +1,4 @@
-"""What tells one job from another in a list: its arguments, its error, and what it waits for.
+"""Renders the cells of the job list: each job's arguments, its last error, and what it waits for.
 
 A page of rows costs a fixed number of queries.
 """
@@ -41,13 +41,16 @@ from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.reads.failures import last_errors, last_outcomes
 
-#: The characters that are shown of one value, and of a whole line.
-VALUE, LINE = 40, 120
+#: The maximum length of one argument value in the list.
+VALUE = 40
+
+#: The maximum length of a line of arguments, or of an error message.
+LINE = 120
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Details:
-    """What a row shows besides the job's own columns. Each text is empty if there is nothing to show."""
+    """The data that a list row shows besides the job's own columns. A string is empty if it doesn't apply."""
 
     arguments: str
     error: str
@@ -55,19 +58,22 @@ class Details:
     waits_for: list[Any]
     is_discarded: bool
     phase: ReadyPhase | None
-    pause: str  # what a scheduled job shows instead, if its handler has asked to wait
+    pause: str  # "sleeping", "awaiting event" or "snoozed", which is shown in place of "scheduled"
 
 
 def details(
     jobs: Sequence[Job], *, may_read: Callable[[Job], bool], visible: QuerySet[Job], site: str
 ) -> dict[UUID, Details]:
-    """Return the details of jobs. ``may_read`` a job's secrets; only ``visible`` parents are named."""
+    """Load the list details of jobs.
+
+    ``may_read`` decides whether a job's secrets are included. Only parents in ``visible`` are named.
+    """
     using = visible.db
-    closed = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
+    discarded_ids = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
     failed = [
         job
         for job in jobs
-        if job.state in GIVEN_UP or job.pk in closed or (job.state in PENDING and job.failures)
+        if job.state in GIVEN_UP or job.pk in discarded_ids or (job.state in PENDING and job.failures)
     ]
     errors = last_errors(failed, using=using)
     readable = [job for job in jobs if may_read(job)]
@@ -90,7 +96,7 @@ def details(
                 *_in_step(in_steps.get(job.pk), secrets=job in readable),
                 *_paused(job, paused),
             ],
-            is_discarded=job.pk in closed,
+            is_discarded=job.pk in discarded_ids,
             phase=phases.get(job.pk),
             pause=_pause(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
         )
@@ -99,46 +105,46 @@ def details(
 
 
 def id_cell(job: Job) -> SafeString:
-    """Return the id's end, with the job's failures below; or else its generation, from the second on."""
+    """Render the short id. Below it, show the failures, or else the generation if it is not the first."""
     below = display.failed_count(job)
     if not below and job.generation not in (None, 1):
         below = _("generation %(number)s") % {"number": job.generation}
     return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
 
 
-def name_cell(job: Job, its: Details) -> SafeString:
-    """Return the job as a call, with its module and queue below."""
+def name_cell(job: Job, extra: Details) -> SafeString:
+    """Render the job as a function call, with its module and queue below."""
     module, _dot, function = job.name.rpartition(".")
-    call = its.arguments and format_html('<code class="bw-arguments">({})</code>', its.arguments)
+    call = extra.arguments and format_html('<code class="bw-arguments">({})</code>', extra.arguments)
     below = ", ".join(filter(None, [module, _("queue %(queue)s") % {"queue": job.queue}]))
     return format_html("{}{}", _cut_to_fit([function, call], between=""), _cut_to_fit([below], "bw-below"))
 
 
-def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
-    """Return the job's state, with what it waits for and its last error below."""
-    if its.is_discarded or its.pause:
-        state = display.badge(its.pause or _("discarded"), "quiet")
+def state_cell(job: Job, extra: Details, *, error_url: str = "") -> SafeString:
+    """Render the job's state, with what it waits for and its last error below."""
+    if extra.is_discarded or extra.pause:
+        state = display.badge(extra.pause or _("discarded"), "quiet")
     else:
-        state = display.state_badge(job, its.phase, bar=True)
-    message = its.message and format_html(': <span class="bw-said" dir="auto">{}</span>', its.message)
-    error = format_html("{}{}", linked(error_url, its.error), message) if its.error else its.message
-    below = _cut_to_fit([*its.waits_for, error], "bw-below bw-detail")
+        state = display.state_badge(job, extra.phase, bar=True)
+    message = extra.message and format_html(': <span class="bw-said" dir="auto">{}</span>', extra.message)
+    error = format_html("{}{}", linked(error_url, extra.error), message) if extra.error else extra.message
+    below = _cut_to_fit([*extra.waits_for, error], "bw-below bw-detail")
     return format_html("{}{}", state, below)
 
 
 def _cut_to_fit(parts: Sequence[Any], kind: str = "", *, between: str = "; ") -> SafeString:
-    """Return one line. Where its column is too narrow, the tooltip has all of it."""
+    """Join the parts into one line that CSS may clip, with the full text as its tooltip."""
     line = format_html_join(between, "{}", ((part,) for part in parts if part))
     whole = html.unescape(strip_tags(line))
     return format_html('<span class="bw-line {}" title="{}">{}</span>', kind, whole, line) if line else line
 
 
 def arguments_line(payload: str, *, is_celery: bool = False) -> str:
-    """Return arguments as a call has them, ``7, to="a@b.example"``, from their JSON or its beginning."""
+    """Format a JSON payload, which may be truncated, as call arguments such as ``7, to="a@b.example"``."""
     try:
-        if is_celery:  # Celery's spelling comes before the message, which may be cut off
-            spelled = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
-            return _line(display.celery_arguments(spelled["args"], spelled["kwargs"]))
+        if is_celery:  # Celery's reprs of the arguments precede the message, which may be truncated
+            reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
+            return _line(display.celery_arguments(reprs["args"], reprs["kwargs"]))
         call = read_call(decode_json(payload))
         named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
         return _line(", ".join([*map(_value, call["args"]), *named]))
@@ -149,12 +155,12 @@ def arguments_line(payload: str, *, is_celery: bool = False) -> str:
 
 def _value(value: Any) -> str:
     text = value_text(value)
-    # Cut in the middle: paths and addresses differ at their ends.
+    # Truncate in the middle, because paths and URLs usually differ at the end.
     return text if len(text) <= VALUE else f"{text[: VALUE // 2]}…{text[1 - VALUE // 2 :]}"
 
 
 def _line(text: str) -> str:
-    """Return a text as one short line, with escapes for what a page can't hold or would not show."""
+    """Collapse a string to one short line, and escape its unprintable characters."""
     line = display.cut(" ".join(text.split()), LINE)
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
 
@@ -190,7 +196,7 @@ def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:
 
 
 def _parents(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
-    """Return for each job the line that names one of the jobs that it waits for."""
+    """Return, for each child, a line that names one of the parents that it waits for."""
     holders = latches.holders(child_ids, using=visible.db)
     shown = visible.filter(pk__in=[each.parent_id for each in holders.values()])
     known = {pk: (name, state) for pk, name, state in shown.values_list("pk", "name", "state")}

@@ -50,16 +50,17 @@ from django_backwave.monitoring.reads import latches
 from django_backwave.store.database import clock
 from django_backwave.store.operate import actions, adjust, discard
 
-#: The result for one job. "Run again" also names the other job.
+#: The result of an operation for one job. A RunAgain also identifies the new or conflicting job.
 type Outcome = Enum | RunAgain
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """Something that operators do to jobs.
+    """An operation that the admin offers for jobs.
 
-    ``options`` reads the form. ``changes`` has the line for Django's log, for each result that changes a job.
-    ``single`` has the message for each result.
+    ``log_messages`` has the entry for Django's admin log, for each result that changes a job.
+    ``result_messages`` has the message to the user, for each result of an operation on a single job.
+    ``options`` parses the form into keyword arguments for ``run``.
     """
 
     verb: str
@@ -70,12 +71,12 @@ class Operation:
     options: Callable[[QueryDict, Job], dict[str, Any]] = field(default=lambda _form, _job: {})
 
     def allowed(self, request: HttpRequest) -> bool:
-        """Whether this user may do it."""
+        """Whether the user has this operation's permission."""
         return bool(request.user.has_perm(self.permission))
 
 
 def requeue_choices(form: QueryDict) -> dict[str, Any]:
-    """Return what the form of a requeue says, for one job or for many."""
+    """Parse the requeue form's options that apply to both single and bulk requeues."""
     return {"reset_failures": "keep_failures" not in form, "spare_outdated": "spare_outdated" in form}
 
 
@@ -84,7 +85,7 @@ def _requeue_options(form: QueryDict, _job: Job) -> dict[str, Any]:
 
 
 def discard_choices(form: QueryDict) -> dict[str, Any]:
-    """Return what the form of a discard says. Raises ValidationError."""
+    """Parse the discard form's options. Raises ValidationError."""
     try:
         return {"note": check_note(form.get("note", "").strip()), "done": "done" in form}
     except InvalidJob as error:
@@ -92,7 +93,7 @@ def discard_choices(form: QueryDict) -> dict[str, Any]:
 
 
 def field_value(kind: forms.Field, typed: str | None, label: str, example: str) -> Any:
-    """Return a field's value; its error names the field, what was typed, and a value that works."""
+    """Clean a form value. The ValidationError names the field and the input, and gives a valid example."""
     try:
         return kind.clean(typed)
     except ValidationError as error:
@@ -190,7 +191,7 @@ CANCEL = Operation(
 REQUEUE = Operation(
     verb="requeue",
     permission="django_backwave.requeue_job",
-    # A colleague may have settled the job by hand since the page was shown.
+    # Another operator may have discarded the job since the page was shown.
     run=partial(actions.requeue, spare_discarded=True),
     changes={RequeueResult.REQUEUED: gettext_lazy("Requeued.")},
     single={
@@ -237,7 +238,6 @@ _NOT_RESCHEDULED: dict[Enum, Any] = {
     RescheduleResult.ALREADY_FINISHED: _FINISHED,
 }
 
-#: The permission to change times, priorities and queues, and to pause.
 RESCHEDULE = Operation(
     verb="reschedule",
     permission=OPERATE,
@@ -319,7 +319,7 @@ GONE = gettext_lazy("Nothing was changed: the job no longer exists.")
 def operate_on(
     request: HttpRequest, operation: Operation, job_ids: Sequence[UUID], **options: Any
 ) -> Mapping[UUID, Outcome]:
-    """Do it to these jobs, and write it into Django's log; return what it did to those that exist."""
+    """Run an operation on jobs, and write Django's admin log. Return the result for each existing job."""
     if operation is CANCEL:
         _warn_of_children(request, job_ids)
     outcomes = operation.run(job_ids, actor=actor_of(request), using=jobs_database(), **options)
@@ -344,7 +344,8 @@ def _warn_of_children(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
             "The cancel also reaches %(count)s jobs that come next, and so on. A requeue undoes that.",
             count,
         )
-        messages.warning(request, text % {"count": f"{count:,}{'+' * (count == MOST_PARENTS)}"})
+        suffix = "+" if count == MOST_PARENTS else ""
+        messages.warning(request, text % {"count": f"{count:,}{suffix}"})
 
 
 def _result(outcome: Outcome) -> Enum:
@@ -352,17 +353,17 @@ def _result(outcome: Outcome) -> Enum:
 
 
 def log(request: HttpRequest, operation: Operation, results: Mapping[UUID, Enum]) -> None:
-    """Write a line into Django's log for each job that was changed."""
+    """Write an entry to Django's admin log for each job that was changed."""
     using = jobs_database()
     for result, line in operation.changes.items():
-        changed = [job_id for job_id, its in results.items() if its is result]
+        changed = [job_id for job_id, job_result in results.items() if job_result is result]
         if changed:
             jobs = Job.objects.using(using).filter(pk__in=changed).only("pk", "name").order_by("pk")
             LogEntry.objects.log_actions(cast("int", request.user.pk), jobs, CHANGE, str(line))
 
 
 def actor_of(request: HttpRequest) -> str:
-    """Return who asks, as Action rows have it: the user's name, and the key, which outlasts a rename."""
+    """Return the actor for Action rows: the username, plus the user's id in case the user is renamed."""
     return f"{request.user.get_username()} (id {request.user.pk})"
 
 
@@ -379,7 +380,7 @@ def tell_one(request: HttpRequest, operation: Operation, outcome: Outcome | None
 
 
 def _naming(text: Any, outcome: RunAgain, site: str) -> str:
-    """Return a sentence with the generation of which it tells."""
+    """Fill a "Run again" message with the generation number and a link to that job."""
     job = NOTHING
     if outcome.job_id is not None:
         job = linked(address("job_change", outcome.job_id, site=site), outcome.job_id)
@@ -389,7 +390,7 @@ def _naming(text: Any, outcome: RunAgain, site: str) -> str:
 def tell_many(
     request: HttpRequest, operation: Operation, outcomes: Iterable[Outcome], *, selected: int
 ) -> None:
-    """Tell how many jobs met each result: "3 cancelled, 1 asked to stop, 2 already finished"."""
+    """Show how many jobs had each result, such as "3 cancelled, 1 asked to stop, 2 already finished"."""
     counts = Counter(map(_result, outcomes))
     missing = selected - counts.total()
     parts = counted(operation, counts)
@@ -401,14 +402,14 @@ def tell_many(
 def tell_counts(
     request: HttpRequest, operation: Operation, counts: Counter[Enum], parts: Sequence[str]
 ) -> None:
-    """Show counts as a message, a warning if nothing was changed."""
+    """Show the counts as a success message, or as a warning if nothing was changed."""
     changed = any(counts[result] for result in operation.changes)
     level = messages.SUCCESS if changed else messages.WARNING
     messages.add_message(request, level, _(", ").join(parts))
 
 
 def counted(operation: Operation, counts: Counter[Enum]) -> list[str]:
-    """Return how many jobs met each result, in words."""
+    """Return a phrase such as "3 cancelled" for each result that occurred."""
     return [_counted(result, counts[result]) for result in operation.single if counts[result]]
 
 

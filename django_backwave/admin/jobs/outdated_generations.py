@@ -29,14 +29,14 @@ from django_backwave.store.operate import outdated_generations
 from django_backwave.store.operate.bulk import REQUEUEABLES
 from django_backwave.store.reads import generations
 
-#: The most rows of the table.
+#: The maximum number of rows in the table.
 MOST = 10
 
 
 def for_operation(
     request: HttpRequest, model_admin: JobAccess, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
-    """Return the table for those of the jobs that an operation would run again."""
+    """Return the table of outdated jobs among those that the operation would requeue or run again."""
     if operation not in (REQUEUE, RUN_AGAIN):
         return None
     taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
@@ -45,9 +45,9 @@ def for_operation(
 
 
 def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> Table | None:
-    """Return those of the jobs that are old generations, or None.
+    """Return a table of the given jobs whose key has a newer generation, or None if there are none.
 
-    Also those whose newest is requeued with them: it may have run by the time that a later slice takes them.
+    A job is listed even if the newer one is requeued too, since that may finish before this job's batch.
     """
     using, site = jobs_database(), model_admin.admin_site.name
     newest = outdated_generations.among(job_ids, using=using)
@@ -85,6 +85,6 @@ def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID
 
 
 def _pruned(job: Job) -> str:
-    """Return how the newest job of a key ended, if it was pruned. Otherwise the user may not see it."""
+    """Render the final state of a key's newest job if it was pruned, or a dash if it is only hidden."""
     row = generations.row(job.queue, job.key or "", using=jobs_database())
     return key_panel.pruned(row) if row and row.settled_as is not None else NOTHING

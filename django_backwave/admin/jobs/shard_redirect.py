@@ -1,4 +1,4 @@
-"""Leads to a job that was looked for on the site of the wrong database."""
+"""Redirects to a job that the user looked for on the admin site of the wrong database."""
 
 from collections.abc import Collection
 from functools import partial
@@ -21,7 +21,10 @@ from django_backwave.core.bridge import DELIVER
 def lead(
     page: ReadOnlyAdmin, request: HttpRequest, ids: Collection[UUID], *, may_leave: bool
 ) -> HttpResponse | None:
-    """Return the way to a single job in another database, if ``may_leave``. Else say where the jobs are."""
+    """Look for jobs in the other databases.
+
+    With ``may_leave``, return a redirect to a single match. Otherwise, add messages that name the databases.
+    """
     text, sites = " ".join(sorted(map(str, ids))), databases.sites(page.admin_site)
     found = _find(page, request, text)
     if may_leave and len(found) == 1:
@@ -30,13 +33,13 @@ def lead(
             messages.info(request, _("This job is in the database %(database)s.") % {"database": alias})
             return HttpResponseRedirect(address("job_change", job_id, site=sites[alias]))
     for alias in dict.fromkeys(found.values()):
-        said = _("The database %(database)s has jobs that you look for.") % {"database": alias}
-        way = databases.how_to_get_sites()
+        notice = _("The database %(database)s has jobs that you look for.") % {"database": alias}
+        link = databases.how_to_get_sites()
         if alias in sites:
-            way = linked(
+            link = linked(
                 address("job_changelist", site=sites[alias], query={SEARCH_VAR: text}), _("Show them")
             )
-        messages.info(request, format_html("{} {}", said, way))
+        messages.info(request, format_html("{} {}", notice, link))
     return None
 
 
@@ -47,11 +50,11 @@ def _find(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, st
     found: dict[UUID, str] = {}
     for figures in databases.figures_of([alias for alias in aliases if alias != here]):
         for job_id, name in figures.read(partial(_visible, page, request, text, figures.using)) or ():
-            if name != DELIVER or job_id not in found:  # a delivery has the id of its job
+            if name != DELIVER or job_id not in found:  # an outbox delivery shares its job's id
                 found[job_id] = figures.using
         if figures.failed:
-            said = _("The database %(database)s can't be read. What you look for may be there.")
-            messages.warning(request, said % {"database": figures.using})
+            notice = _("The database %(database)s can't be read. What you look for may be there.")
+            messages.warning(request, notice % {"database": figures.using})
     return found
 
 

@@ -1,4 +1,4 @@
-"""The number of jobs in each state, above the list."""
+"""The tabs above the job list, which show the number of jobs in each state."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from django_backwave.store.reads.queues import Number
 
 
 class StateCount(NamedTuple):
-    """One link to the list of a state. ``is_shown``: this is that list."""
+    """The tab for one state. ``is_shown`` is true if the current page is that state's list."""
 
     label: str
     number: str
@@ -24,7 +24,7 @@ class StateCount(NamedTuple):
 
 
 def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
-    """Count all jobs, or those that a user is ``limited_to``. Filters don't count, so the links drop them."""
+    """Count all jobs, or those in ``limited_to``. The counts ignore filters, so the links drop them too."""
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
         StateCount(

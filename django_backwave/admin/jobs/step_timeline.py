@@ -58,7 +58,7 @@ def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | N
 
 
 def _start_numbers(job: Job, using: str) -> dict[int, int]:
-    """Return the attempts' numbers for people by the fence's, which marks have; nothing if they are equal."""
+    """Map internal attempt numbers, which marks store, to displayed ones. Empty if they are the same."""
     if not job.unstarted:
         return {}
     ended = lookups.history(job.pk, secrets=False, using=using)
@@ -83,6 +83,6 @@ def _end(mark: Any, now: datetime) -> str:
 
 
 def _text(text: str) -> str:
-    with suppress(ValueError):  # it is cut off
+    with suppress(ValueError):  # truncated JSON can't be parsed, and is shown as it is
         text = value_text(with_tags(text)) if is_typed(text) else text
     return format_html('<code dir="auto">{}</code>', display.cut(text, steps.SHOWN)) if text else NOTHING

@@ -1,4 +1,4 @@
-"""The filters by the time that the list of jobs shows: when a job ended, and before that when it is due."""
+"""Filters by the time shown in the job list: the finish time, or the due time of an unfinished job."""
 
 from datetime import datetime
 
@@ -24,7 +24,7 @@ class SinceFilter(TypedFilter):
     placeholder = EXAMPLE
 
     def broken_rule(self, value: str) -> str:
-        """Refuse other orders of day and month, which can be read in two ways."""
+        """Accept only year-first dates, because other orders of day and month are ambiguous."""
         try:
             instant_in(value)
         except ValidationError:
@@ -36,17 +36,17 @@ class SinceFilter(TypedFilter):
         return rule % {"zone": timezone.get_current_timezone_name(), "example": EXAMPLE}
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs on this side of the time."""
+        """Select the jobs since this time, or before it in UntilFilter."""
         return self.either(value)
 
     @classmethod
     def either(cls, value: str) -> Q:
-        """Return the condition for jobs of any state."""
+        """Return the condition for jobs in any state, on ``finished_at`` if set and else on ``due_at``."""
         return cls.on("finished_at", value) | (Q(finished_at=None) & cls.on("due_at", value))
 
     @classmethod
     def on(cls, column: str, value: str) -> Q:
-        """Return the condition for jobs of which it is known which column the list shows."""
+        """Return the condition on one column, for jobs whose state determines which time applies."""
         return Q(**{f"{column}__{cls.lookup}": instant_in(value)})
 
 
@@ -59,7 +59,7 @@ class UntilFilter(SinceFilter):
 
 
 def instant_in(typed: str) -> datetime:
-    """Read a time as it is typed, in the current time zone unless it has an offset."""
-    text = cleaned(typed).upper().replace(" UTC", "Z")  # as why() and the logs write it
+    """Parse a typed date or time. Without an offset, it is in the current time zone."""
+    text = cleaned(typed).upper().replace(" UTC", "Z")  # why() and the logs write " UTC"
     read = datetime.fromisoformat(text)
     return to_utc(read if timezone.is_aware(read) else from_current_timezone(read))

@@ -1,8 +1,8 @@
-"""Shortens a stored traceback to what its reader needs."""
+"""Removes BackWave's and Celery's own frames from a stored traceback."""
 
 import re
 
-#: A frame of ours or of Celery's, with its lines of code. In an exception group each line begins with a bar.
+#: Matches a BackWave or Celery frame with its source lines. In an exception group, lines start with "|".
 _MACHINERY = re.compile(
     r'^(?P<bar>(?: +\| )?)  File "[^"\n]*'
     r"(?:django_backwave[/\\](?:worker|features|client|contrib|store|amqp|testing)|-packages[/\\]celery)"
@@ -12,7 +12,7 @@ _MACHINERY = re.compile(
 
 
 def shortened(traceback: str, *, message: str) -> str:
-    """Leave out our own and Celery's frames, unless there are no others; and the message at the end."""
-    theirs = _MACHINERY.sub("", traceback)
-    text = theirs if '  File "' in theirs else traceback
+    """Remove the internal frames, unless no others remain, and the error message at the end."""
+    app_frames = _MACHINERY.sub("", traceback)
+    text = app_frames if '  File "' in app_frames else traceback
     return text.removesuffix(f": {message}\n") if message else text

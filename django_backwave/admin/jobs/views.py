@@ -1,4 +1,4 @@
-"""The jobs: a list by state, queue and name; a page for each; the operations on them."""
+"""The ModelAdmin for jobs: the list, the detail page, and the views for operations."""
 
 from __future__ import annotations
 
@@ -84,14 +84,16 @@ else:
     step_timeline = later("admin.jobs.step_timeline")
     index_choice = later("admin.jobs.index_choice")
 
-#: The operations that can be done to all jobs that match, and all operations. Each has an address.
+#: The operations that can be applied to all jobs that match the list's filters.
 _TO_ALL = ("cancel", "requeue", "discard")
+
+#: All operations on a single job. Each has its own URL.
 VERBS = (*_TO_ALL, "reschedule", "run_now", "move", "run_again", "send_event")
 
 
 @admin.action(permissions=["cancel"], description=_("Cancel selected jobs"))
 def cancel_selected(model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]) -> None:
-    """Cancel the jobs that were ticked."""
+    """Cancel the selected jobs."""
     model_admin.operate_on_selected(request, operations.CANCEL)
 
 
@@ -99,7 +101,7 @@ def cancel_selected(model_admin: JobAdmin, request: HttpRequest, queryset: Query
 def requeue_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
-    """Requeue the jobs that were ticked. Ask first if one of them is an old generation of its key."""
+    """Requeue the selected jobs. Ask for confirmation if one is an old generation of its key."""
     return model_admin.ask_about_selected(request, operations.REQUEUE)
 
 
@@ -107,7 +109,7 @@ def requeue_selected(
 def discard_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
-    """Ask, and then discard the jobs that were ticked."""
+    """Discard the selected jobs, after confirmation."""
     return model_admin.ask_about_selected(request, operations.DISCARD)
 
 
@@ -115,7 +117,7 @@ def discard_selected(
 def run_again_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
-    """Ask, and then run the jobs again that were ticked."""
+    """Run the selected jobs again, after confirmation."""
     return model_admin.ask_about_selected(request, operations.RUN_AGAIN)
 
 
@@ -146,18 +148,18 @@ class JobAdmin(JobAccess):
     change_form_template = "admin/django_backwave/job.html"
 
     class Media:
-        """The styles of rows and counts, beside those of all our pages."""
+        """Styles for the rows and state tabs, in addition to the base class's style sheet."""
 
         css = {"all": ["django_backwave/jobs.css"]}
 
     # The list.
 
     def get_list_filter(self, request: HttpRequest) -> Any:
-        """Offer tags to those who may see them."""
+        """Add the tag filter for users with the ``view_payload`` permission."""
         return (*self.list_filter, TagFilter) if request.user.has_perm(VIEW_PAYLOAD) else self.list_filter
 
     def get_search_help_text(self, request: HttpRequest) -> Any:
-        """Name arguments, keys and tags to those who may see them."""
+        """Mention arguments, keys and tags only to users who may search them."""
         if request.user.has_perm(VIEW_PAYLOAD):
             return _("Paste job ids or a log line, or type a name, an argument, a key or a tag.")
         return self.search_help_text
@@ -167,11 +169,11 @@ class JobAdmin(JobAccess):
         return search.with_text(typed, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
-        """Choose an order that an index serves."""
+        """Choose a sort order that has an index, for the active filters."""
         return index_choice.of_jobs(values)
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Add what tells the jobs apart, and the address of the list of each one's error."""
+        """Attach each row's ``details``, and ``error_url``, which lists the jobs with the same error."""
         super().prepare(request, rows)
         found = self.details(request, rows)
         dropped = (changelist.BEFORE, changelist.AFTER, SEARCH_VAR)
@@ -183,7 +185,7 @@ class JobAdmin(JobAccess):
 
     @admin.display(description=_("id"))
     def short_id(self, job: Job) -> SafeString:
-        """The id's end, with its failures or its generation below."""
+        """The short id, with the job's failures or generation below."""
         return job_rows.id_cell(job)
 
     @admin.display(description=_("name"))
@@ -193,12 +195,12 @@ class JobAdmin(JobAccess):
 
     @admin.display(description=_("state"))
     def state_column(self, job: Any) -> SafeString:
-        """The state in a pill, what the job waits for, and the last error, which leads to all such jobs."""
+        """The state badge, what the job waits for, and its last error as a link to jobs with that error."""
         return job_rows.state_cell(job, job.details, error_url=job.error_url)
 
     @admin.display(description=_("due or finished"))
     def when(self, job: Any) -> SafeString:
-        """When the job ended, or else when it is due; and below how long it ran, or how old it is."""
+        """The finish time or else the due time, with the run time or age below."""
         took = detail_page.took(job, job.read_at, is_discarded=job.details.is_discarded)
         return display.two_lines(display.relative_only(job.finished_at or job.due_at, job.read_at), took)
 
@@ -207,15 +209,13 @@ class JobAdmin(JobAccess):
     def ask_about_selected(
         self, request: HttpRequest, operation: operations.Operation
     ) -> HttpResponse | None:
-        """Return the page that asks about the rows that were ticked; when it comes back, do it."""
+        """Return the confirmation page for the selected jobs, or run the operation once it is confirmed."""
         if confirm.CONFIRMED not in request.POST:
             selected = sorted(_selected(request))
             hidden = [("action", f"{operation.verb}_selected"), (confirm.CONFIRMED, "yes")]
             hidden += [(ACTION_CHECKBOX_NAME, str(job_id)) for job_id in selected]
-            back, old = (
-                request.get_full_path(),
-                outdated_generations.for_operation(request, self, operation, selected),
-            )
+            back = request.get_full_path()
+            old = outdated_generations.for_operation(request, self, operation, selected)
             if old or operation is not operations.REQUEUE:  # a requeue asks only about old generations
                 return confirm.page(request, self, operation, selected, back=back, hidden=hidden, old=old)
         try:
@@ -230,7 +230,10 @@ class JobAdmin(JobAccess):
     def operate_on_selected(
         self, request: HttpRequest, operation: operations.Operation, **options: Any
     ) -> None:
-        """Do it to the rows that were ticked: never to "all that match", nor less because one moved on."""
+        """Run an operation on exactly the checked rows.
+
+        Django's "select all" is ignored, and a checked job is included even if it has left the filtered list.
+        """
         selected = _selected(request)
         visible = self.get_queryset(request).filter(pk__in=selected).values_list("pk", flat=True)
         results = operations.operate_on(request, operation, sorted(visible.order_by()), **options)
@@ -239,28 +242,28 @@ class JobAdmin(JobAccess):
     def response_action(
         self, request: HttpRequest, queryset: QuerySet[Job], *args: Any, **options: Any
     ) -> Any:
-        """Refuse a malformed id before Django builds a query of it."""
+        """Reject a malformed id before Django uses it in a query."""
         _selected(request)
         return super().response_action(request, queryset, *args, **options)
 
     def get_urls(self) -> list[Any]:
-        """Add the addresses of what is done to all that match, of the enqueue form, and of the buttons.
+        """Add the URLs of the bulk operations, the enqueue form and the job buttons.
 
-        Each process reads the URLconf, so the modules behind them must load only with a request.
+        Every process loads the URLconf, so this method must not trigger the lazy imports of those views.
         """
 
-        def to(route: str, name: str, view: Callable[..., HttpResponse]) -> URLPattern:
+        def job_path(route: str, name: str, view: Callable[..., HttpResponse]) -> URLPattern:
             return path(route, view, name=f"django_backwave_job_{name}")
 
         guarded = self.admin_site.admin_view
         to_all = {verb: non_atomic(guarded(partial(self._matching_view, verb=verb))) for verb in _TO_ALL}
         buttons = {verb: guarded(partial(self._button_view, verb=verb)) for verb in VERBS}
         return [
-            *(to(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in to_all.items()),
-            to("enqueue/", "enqueue", guarded(self._enqueue_view)),
-            to("<path:object_id>/enqueue/", "enqueue", guarded(self._enqueue_view)),
-            *(to(f"<path:object_id>/{verb}/", verb, view) for verb, view in buttons.items()),
-            to("<path:object_id>/latest/", "latest", guarded(self.latest_view)),
+            *(job_path(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in to_all.items()),
+            job_path("enqueue/", "enqueue", guarded(self._enqueue_view)),
+            job_path("<path:object_id>/enqueue/", "enqueue", guarded(self._enqueue_view)),
+            *(job_path(f"<path:object_id>/{verb}/", verb, view) for verb, view in buttons.items()),
+            job_path("<path:object_id>/latest/", "latest", guarded(self.latest_view)),
             *super().get_urls(),
         ]
 
@@ -274,11 +277,11 @@ class JobAdmin(JobAccess):
         return self.operation_view(request, object_id=object_id, operation=operations.BY_VERB[verb])
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Count the states, and offer to change all matching jobs if the filters allow that."""
+        """Add the state tabs and the bulk operation links. Look in other databases for ids not found here."""
         limited_to = self.get_queryset(request) if self.visible(request) else None
         context = {
             "matching_links": bulk_operations.links(self, request),
-            # Called by the template, so that a refused request or an action counts nothing.
+            # The template calls this lazily, so a denied request or an action runs no count queries.
             "state_counts": partial(
                 state_counts.of_states, request, limited_to, by_phase=self.filters_by_phase(request)
             ),
@@ -299,7 +302,7 @@ class JobAdmin(JobAccess):
             len(ids) != 1
             or not databases.are_several(self.admin_site)
             or not self.has_view_permission(request)
-            or self.get_queryset(request).filter(pk__in=ids).exists()  # it is here, but unreadable
+            or self.get_queryset(request).filter(pk__in=ids).exists()  # the job is here, but unreadable
         ):
             return super()._get_obj_does_not_exist_redirect(request, opts, object_id)  # type: ignore[misc]
         if request.method == "POST":
@@ -313,7 +316,7 @@ class JobAdmin(JobAccess):
     def operation_view(
         self, request: HttpRequest, object_id: str, operation: operations.Operation
     ) -> HttpResponse:
-        """Do it to one job on POST, then show that job. A GET asks first, or only shows the job."""
+        """Run an operation on one job on POST. A GET shows the confirmation page, or redirects to the job."""
         if not (self.has_view_permission(request) and self.allows(request, operation)):
             raise PermissionDenied
         job = self.get_object(request, unquote(object_id))
@@ -384,7 +387,7 @@ class JobAdmin(JobAccess):
         return TemplateResponse(request, str(self.change_form_template), context)
 
     def latest_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Return the part of the page that follows a running job."""
+        """Return the fragment with the latest attempt, which a job's page polls for."""
         job = self.get_object(request, unquote(object_id))
         if not self.has_view_permission(request, job):
             raise PermissionDenied
@@ -420,7 +423,7 @@ class JobAdmin(JobAccess):
         }
 
     def _may_resume(self, request: HttpRequest) -> bool:
-        """Whether this site has the page of pauses, and the user may use it."""
+        """Whether this site has the Queues page, and the user may resume pauses there."""
         pauses = self.admin_site.is_registered(Pause) and self.admin_site.get_model_admin(Pause)
         return isinstance(pauses, ReadOnlyAdmin) and pauses.may_operate(request)
 

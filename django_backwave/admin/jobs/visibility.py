@@ -1,4 +1,4 @@
-"""Tells the metrics and the health check whether a project's admin hides jobs from a login."""
+"""Detects whether a project's admin hides some jobs from a user, who then must not see overall metrics."""
 
 from django.contrib.admin.sites import all_sites
 from django.core.exceptions import PermissionDenied
@@ -10,8 +10,8 @@ from django_backwave.models import Job
 
 
 def hides_jobs(request: HttpRequest) -> bool:
-    """Whether a site that the user may enter filters the jobs for them with a ``get_queryset`` of its own."""
-    mains = {main_of(site) for site in all_sites}  # the site of each shard has the same pages
+    """Whether a custom ``get_queryset`` filters the jobs for this user, on any site that they may access."""
+    mains = {main_of(site) for site in all_sites}  # shard sites are copies of a main site
     sites = [site for site in mains if site.is_registered(Job) and site.has_permission(request)]
     pages = [site.get_model_admin(Job) for site in sites]
     try:
@@ -20,6 +20,6 @@ def hides_jobs(request: HttpRequest) -> bool:
             for page in pages
             if type(page).get_queryset is not JobAccess.get_queryset
         ]
-    except (AttributeError, PermissionDenied):  # it needs something that only the admin's own views give it
+    except (AttributeError, PermissionDenied):  # the override may rely on state that only admin views set
         return True
     return any(query.where or query.is_sliced or query.combinator for query in queries)

@@ -50,16 +50,16 @@ class WaitsFilter(TypedFilter):
         return cleaned(typed).lower()
 
     def broken_rule(self, value: str) -> str:
-        """Refuse any other word."""
+        """Accept only the keys of ``WAIT_LABELS``."""
         return "" if value in WAITS else _("Choose one of: %(words)s.") % {"words": ", ".join(WAITS)}
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs that wait for that."""
+        """Select the jobs with this kind of wait."""
         return waiting_for(value)
 
 
 def waiting_for(waits: str) -> Q:
-    """Return the condition of one of ``WAITS``."""
+    """Return the condition for a kind of wait, which is a key of ``WAIT_LABELS``."""
     using = jobs_database()
     match waits:
         case "due":
@@ -82,7 +82,7 @@ class SequenceFilter(TypedFilter):
     longest = KEY_LENGTH
 
     def clean(self, typed: str) -> str:
-        """Change nothing: the names are compared byte for byte."""
+        """Leave the value unchanged, because sequence names are compared byte for byte."""
         return typed
 
 
@@ -95,18 +95,18 @@ class LaneFilter(TypedFilter):
     longest = LANE_LENGTH
 
     def clean(self, typed: str) -> str:
-        """Keep quotes, which a tenant may have."""
+        """Strip only whitespace, because a tenant's name may contain quotes."""
         return typed.strip()
 
     @cached_property
     def known(self) -> Collection[str]:
-        """The limits. Their tenants may be millions."""
+        """The names of the limits. Tenants are not suggested, because there may be millions."""
         return set(limit_reads.rules(using=jobs_database()).values_list("pk", flat=True)[:MOST_SUGGESTIONS])
 
     def condition(self, value: str) -> Q:
-        """Keep the jobs of that lane or limit."""
+        """Select the jobs in this lane, or in all lanes of this limit."""
         return job_list.of_lane(value)
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Check the limit only: the nearest tenant would be another customer."""
+        """Check only the limit's spelling, because a similar tenant name would be another customer."""
         return super().hint(core_limits.limit_of(value), visible)

@@ -1,4 +1,4 @@
-"""The picture of a workflow on a job's page: a column for each depth, and in it a box for each job name."""
+"""The workflow diagram on a job's page: a column for each depth, with a box for each job name."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -19,10 +19,16 @@ from django_backwave.monitoring.reads.ready_phases import phases_by_id
 from django_backwave.monitoring.reads.workflow import Id, Workflow
 from django_backwave.store.latches import queries
 
-#: The most depths that all get a column, the most boxes in one, and the most ids that a search takes.
-MOST_DEPTHS, MOST_BOXES, MOST_IDS = 12, 8, 50
+#: Up to this depth, each depth gets its own column. In deeper workflows, depths are merged.
+MOST_DEPTHS = 12
 
-#: Failures first, then what the others wait for.
+#: The maximum number of boxes in a column, besides the current job's box.
+MOST_BOXES = 8
+
+#: The maximum number of job ids in a link to the list's search.
+MOST_IDS = 50
+
+#: The display order of states: failures first, then the jobs that others may be waiting for.
 _ORDER = (
     JobState.DEAD_LETTERED,
     JobState.QUARANTINED,
@@ -35,7 +41,7 @@ _ORDER = (
 
 
 class Node(NamedTuple):
-    """A job of the workflow. ``rank``: the place of its state in ``_ORDER``."""
+    """A job of the workflow. ``rank`` is the index of its state in ``_STATE_ORDER``."""
 
     rank: int
     name: str
@@ -44,7 +50,7 @@ class Node(NamedTuple):
 
 
 class Box(NamedTuple):
-    """The jobs of one name. ``after``: their parents' names, if the column before does not tell them."""
+    """The jobs of one name in a column. ``after`` names their parents, unless the previous column does."""
 
     name: str
     counts: list[str]
@@ -54,7 +60,7 @@ class Box(NamedTuple):
 
 
 class Column(NamedTuple):
-    """One depth or several. ``more`` counts the boxes that are left out."""
+    """A column for one depth or a range of depths. ``more`` says how many boxes are left out."""
 
     depths: str
     boxes: list[Box]
@@ -62,7 +68,7 @@ class Column(NamedTuple):
 
 
 class Picture:
-    """Shows only ``visible`` jobs. It has no columns if the job has no relatives."""
+    """A job's workflow diagram, limited to ``visible`` jobs. It is empty for a job without relatives."""
 
     def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
         self._here, self._site = job_id.int, site
@@ -102,11 +108,12 @@ class Picture:
             by_state[job.phase or _ORDER[job.rank]].append(job.pk)
         parents = set[Id]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
         after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
-        is_told = before is None or not after or after == before
+        parents_are_implied = before is None or not after or after == before
+        short_names = sorted({each.split(".")[-1] for each in after})
         return Box(
             name=display.job_name(jobs[0].name),
             counts=[self._count(jobs[0].name, state, ids) for state, ids in by_state.items()],
-            after="" if is_told else display.listed(sorted({each.split(".")[-1] for each in after}), most=3),
+            after="" if parents_are_implied else display.listed(short_names, most=3),
             has_failed=not GIVEN_UP.isdisjoint(by_state),
             is_here=is_here,
         )
@@ -121,7 +128,7 @@ class Picture:
         return linked(url, format_html("{} {}", f"{len(ids):,}", badge))
 
     def _query(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> dict[str, Any]:
-        """Select many jobs by a relative that they share. Without one, only the first can be listed."""
+        """Return list filters for these jobs: their first ids, or a shared relative if there are many."""
         sides = {"parent": self._workflow.parents, "child": self._workflow.children}
         for side, relatives in sides.items() if len(ids) > MOST_IDS else ():
             if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
@@ -141,7 +148,10 @@ def _nodes(ids: Iterable[Id], visible: Any, *, by_phase: bool) -> dict[Id, Node]
 
 
 def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
-    """Return the depths of each column. In a deep workflow, only this job's and the worst stay apart."""
+    """Return each column's range of depths.
+
+    In a deep workflow, only this job's depth, its neighbours and the three most urgent depths stay separate.
+    """
     last = max(by_depth, default=here)
     apart: Iterable[int] = range(1, last + 1)
     if last > MOST_DEPTHS:
@@ -153,7 +163,7 @@ def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
 
 
 def _if_failed(job_id: UUID, using: str) -> str:
-    """Say what a parent's failure does to a waiting job, unless it just goes on waiting."""
+    """Describe what a parent's failure does to this job, or return "" if the job would just keep waiting."""
     latches = queries.shut(using).filter(child_id=job_id).only("if_failed")
     texts: dict[str | None, str] = {
         IfFailed.CANCEL: _("If a parent fails, this job is cancelled."),

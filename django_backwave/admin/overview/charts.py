@@ -7,14 +7,17 @@ from itertools import count
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
-#: The pixels above the bars, and the height of the tallest.
-TOP, HEIGHT = 10, 100
+#: The margin above the bars.
+TOP = 10
+
+#: The height of a bar that reaches the top of the scale.
+HEIGHT = 100
 
 
 def chart(
-    values: Sequence[int], labels: Sequence[str], marks: Mapping[int, str], *, tone: str, aloud: str
+    values: Sequence[int], labels: Sequence[str], ticks: Mapping[int, str], *, tone: str, aria_label: str
 ) -> SafeString:
-    """Draw a bar for each value, with its label as a tooltip. ``marks`` label some bars on the axis."""
+    """Draw a bar for each value, with its label as a tooltip. ``ticks`` maps bar indexes to axis labels."""
     most = _round_up(max(values))
     grid = format_html_join(
         "",
@@ -25,25 +28,30 @@ def chart(
         "",
         '<line x1="{0}" x2="{0}" y1="{1}" y2="{2}"/>'
         '<text x="{0}" y="{2}" dy="12" text-anchor="middle">{3}</text>',
-        ((f"{step / len(values):.2%}", TOP, TOP + HEIGHT + 4, text) for step, text in marks.items()),
+        ((f"{step / len(values):.2%}", TOP, TOP + HEIGHT + 4, text) for step, text in ticks.items()),
     )
     tips = [f"{label}: {value:,}" for label, value in zip(labels, values, strict=True)]
     bars = _bars(values, tips, scale=HEIGHT / most, floor=TOP + HEIGHT)
     return format_html(
-        '<svg class="bw-chart bw-{}" role="img" aria-label="{}">{}{}{}</svg>', tone, aloud, grid, axis, bars
+        '<svg class="bw-chart bw-{}" role="img" aria-label="{}">{}{}{}</svg>',
+        tone,
+        aria_label,
+        grid,
+        axis,
+        bars,
     )
 
 
-def spark(values: Sequence[int], *, aloud: str) -> SafeString:
+def spark(values: Sequence[int], *, aria_label: str) -> SafeString:
     """Draw a chart that fits into a table's cell."""
     bars = _bars(values, [f"{value:,}" for value in values], scale=22 / max(1, *values), floor=23)
-    return format_html('<svg class="bw-spark bw-bad" role="img" aria-label="{}">{}</svg>', aloud, bars)
+    return format_html('<svg class="bw-spark bw-bad" role="img" aria-label="{}">{}</svg>', aria_label, bars)
 
 
 def _bars(values: Sequence[int], tips: Sequence[str], *, scale: float, floor: int) -> SafeString:
     width = f"{(0.8 if len(values) < 100 else 1.05) / len(values):.2%}"
     heights = {step: max(2, round(value * scale)) for step, value in enumerate(values) if value}
-    # format_html() would escape each number too, and a page has hundreds of bars.
+    # format_html() would needlessly escape every number, which is slow for hundreds of bars.
     bars = "".join(
         f'<rect x="{step / len(values):.2%}" y="{floor - height:d}" width="{width}" height="{height:d}">'
         f"<title>{html.escape(tips[step])}</title></rect>"
@@ -53,12 +61,13 @@ def _bars(values: Sequence[int], tips: Sequence[str], *, scale: float, floor: in
 
 
 def _round_up(value: int) -> int:
-    """Return the next number whose half is whole and round."""
+    """Round up to a round, even number, so that the middle grid line has a round label too."""
     numbers = (first * 10**power for power in count() for first in (2, 3, 4, 6, 8, 10, 12, 16))
     return int(next(number for number in numbers if number >= value and number % 2 == 0))
 
 
 def _short(value: float) -> str:
-    return next(
-        (f"{value / size:g}{unit}" for size, unit in ((1e6, "M"), (1e3, "k")) if value >= size), f"{value:g}"
-    )
+    for size, unit in ((1e6, "M"), (1e3, "k")):
+        if value >= size:
+            return f"{value / size:g}{unit}"
+    return f"{value:g}"

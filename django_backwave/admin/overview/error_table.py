@@ -21,15 +21,16 @@ from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import Number
 
-#: The usual rows.
+#: The number of rows shown until the user expands the table.
 MOST_GROUPS = 10
 
-#: A job is slower if its average run time has grown by this factor, and by so many seconds.
-SLOWER_FACTOR, SLOWER_SECONDS = 2, 0.1
+#: A job counts as slower if its average run time has grown by at least this factor and this many seconds.
+SLOWER_FACTOR = 2
+SLOWER_SECONDS = 0.1
 
 
 def table(figures: Figures, viewer: Viewer) -> Table:
-    """List first what waits for an operator or has become slower, then other failures, then the rest."""
+    """Build the table: dead letters and slowed-down jobs first, then other failures, then the rest."""
     period = chosen(figures, viewer.request)
     steps = figures.last(period.steps, period.span)
     now = tally.by_name(steps, using=figures.using)
@@ -38,28 +39,28 @@ def table(figures: Figures, viewer: Viewer) -> Table:
     groups = {*day, *figures.given_up, *((name, error) for name in now for error in now[name].errors)}
     groups |= {(name, "") for name in now.keys() - {name for name, error in groups}}
 
-    def weight(group: Any) -> tuple[Any, ...]:
-        dead, its = len(figures.given_up.get(group, ())), now[group[0]]
-        is_slower, failed = _is_slower(its.work, before[group[0]].work), its.errors[group[1]]
+    def urgency(group: Any) -> tuple[Any, ...]:
+        dead, tries = len(figures.given_up.get(group, ())), now[group[0]]
+        is_slower, failed = _is_slower(tries.work, before[group[0]].work), tries.errors[group[1]]
         return (
             dead > 0 or is_slower,
             failed,
             is_slower,
             dead,
             day.get(group, ()),
-            its.work.seconds,
+            tries.work.seconds,
             str(group),
         )
 
     part = Part(viewer.request, "failures", MOST_GROUPS)
     errors: dict[str, list[str | None]] = {}
-    for name, error in sorted(groups, key=weight, reverse=True)[: part.most]:
+    for name, error in sorted(groups, key=urgency, reverse=True)[: part.most]:
         errors.setdefault(name, []).append(error)
     rows = []
-    for name, its in errors.items():
-        for place, error in enumerate(its):
+    for name, job_errors in errors.items():
+        for index, error in enumerate(job_errors):
             title, *cells = _group(name, error, now[name].errors[error or ""], figures, viewer)
-            rows.append([title, *(["", ""] if place else _numbers(now[name], before[name])), *cells])
+            rows.append([title, *(["", ""] if index else _numbers(now[name], before[name])), *cells])
     return Table(
         _("Attempts and errors by job, since %(time)s")
         % {"time": f"{localtime(start_of(steps.start)):%Y-%m-%d %H:%M}"},
@@ -87,7 +88,7 @@ def _is_slower(now: tally.Work, before: tally.Work) -> bool:
 
 
 def _numbers(now: tally.Tries, before: tally.Tries) -> list[str]:
-    """Return the cells that hold for all errors of a name, each with its value of the 24 hours before."""
+    """Return a job name's attempt and run time cells, each compared with the preceding 24 hours."""
     tries, time, work, earlier = f"{now.count:,}", NOTHING, now.work, _("before: %(value)s")
     if now.count and (now.errors or before.errors):
         tries = display.two_lines(tries, _("%(share)s failed") % {"share": _share(now)})
@@ -100,7 +101,7 @@ def _numbers(now: tally.Tries, before: tally.Tries) -> list[str]:
         if before.work.done:
             usual = duration(before.work.seconds / before.work.done)
             time = display.two_lines(time, earlier % {"value": usual})
-        if UNTIMED not in work.buckets:  # hours keep no buckets
+        if UNTIMED not in work.buckets:  # hourly tallies have no histogram of run times
             most = duration(percentile(work.buckets, 0.95))
             time = display.two_lines(time, _("95 %% under %(time)s") % {"time": most})
     return [tries, time]
@@ -123,7 +124,7 @@ def _group(name: str, error: str | None, count: int, figures: Figures, viewer: V
     return [
         format_html('{}<span class="bw-below bw-error">{}</span>', title, error_label(error)),
         f"{count:,}",
-        charts.spark(hours, aloud=_("%(count)s in all") % {"count": f"{sum(hours):,}"})
+        charts.spark(hours, aria_label=_("%(count)s in all") % {"count": f"{sum(hours):,}"})
         if any(hours)
         else NOTHING,
         _since(began, minute),
@@ -141,7 +142,7 @@ def _since(began: int | None, minute: int) -> str:
 
 
 def _buttons(name: str, error: str | None, viewer: Viewer) -> str:
-    """Return the buttons, if filters can select exactly this group."""
+    """Return the requeue and discard buttons, if list filters can select exactly this job name and error."""
     if name == OTHER or not (error is None or is_class_name(error)):
         return ""
     offers = (

@@ -1,4 +1,4 @@
-"""Puts the overview together, the most urgent part first: a timeout leaves out only what follows it."""
+"""Builds the overview page. The most urgent parts are read first, so a timeout loses only the later ones."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -25,12 +25,12 @@ from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 
-#: The lines of "needs attention".
+#: The number of "needs attention" lines shown until the user expands the list.
 MOST_LINES = 5
 
 
 class Line(NamedTuple):
-    """A concern as it is shown."""
+    """One line of the "needs attention" list, ready for the template."""
 
     word: str
     badge: str
@@ -46,7 +46,7 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
     site = viewer.jobs.admin_site
     readers = databases.figures_of(watched() if databases.main_of(site) is site else [conf.jobs_database()])
     own, sites = readers[0], databases.sites(site) | {conf.jobs_database(): site.name}
-    with outside():  # an outbox's site says what the main overview says of it
+    with outside():  # so that an outbox's site reports the same concerns as the main overview
         context = _attention(readers, viewer, sites)
     own.failed |= own.absent
     if not own.failed:
@@ -85,7 +85,7 @@ def _attention(readers: list[Figures], viewer: Viewer, sites: dict[str, str]) ->
 
 
 def _worst(found: Iterable[tuple[Concern, Figures]], most: int) -> list[tuple[Concern, Figures]]:
-    """Give each word one line before any gets a second, or old dead letters would hide a stuck queue."""
+    """Pick ``most`` concerns round-robin by kind, so that many dead letters can't hide a stuck queue."""
     seen: Counter[str] = Counter()
     ranked = {}
     for concern, figures in found:
@@ -100,11 +100,11 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer, site: str | None, 
     text = display.in_local_time(concern.text)
     if is_named:
         text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": text}
-    if site is None:  # no page reads this database
+    if site is None:  # this database has no admin site, so suggest a command
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
         argument = system.quoted(figures.using)
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
-    if not concern.model:  # no page says more
+    if not concern.model:  # no admin page has more details, so show the remedy
         return line(f"{text} {concern.remedy}", "")
     lists = {
         "job": _("Jobs"),
@@ -132,4 +132,4 @@ def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> N
     context["failures"] = error_table.table(figures, viewer)
     hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
     context["tiles"] = throughput.tiles(figures, hour, backlogs, context["rules"])
-    context["work"] = throughput.charts(figures, hour, viewer.request)
+    context["work"] = throughput.charts_context(figures, hour, viewer.request)

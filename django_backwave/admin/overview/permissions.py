@@ -1,4 +1,4 @@
-"""What the user of a request may see of the overview, and where its links may lead."""
+"""Decides whether a user may see the overview, and which of its links they get."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -22,11 +22,11 @@ class Viewer:
 
     @classmethod
     def of(cls, request: HttpRequest, *, site_name: str | None = None) -> Self | None:
-        """Return None unless the user sees every job: the numbers can't be limited to one tenant's."""
+        """Return the viewer, or None unless the user may see every job: metrics can't be split by tenant."""
         name = site_name or getattr(request, "current_app", None)
         name = name or getattr(request.resolver_match, "namespace", None)
         named = [site for site in all_sites if site.name == name] or [admin.site]
-        # Several sites may share a name, and then each must agree.
+        # Several sites may share a name. In that case, all of them must grant access.
         pages = [site.get_model_admin(Job) for site in named if site.is_registered(Job)]
         open_pages = [
             page
@@ -42,13 +42,13 @@ class Viewer:
         return viewer if viewer.url("job", "changelist") else None
 
     def sees(self, what: str) -> bool:
-        """Whether the user has the permission to view a model, or "payload"."""
+        """Whether the user has the permission ``view_<what>``, where ``what`` is a model or "payload"."""
         return what == "job" or self.request.user.has_perm(f"django_backwave.view_{what}")
 
     def url(
         self, model: str, page: str, *keys: Any, query: Mapping[str, str] | None = None, site: str = ""
     ) -> str:
-        """Return a page's address, by default on this site; empty if the user may not see it."""
+        """Return a page's URL, by default on this site, or "" if the user may not view the model."""
         return (
             address(f"{model}_{page}", *keys, site=site or self.jobs.admin_site.name, query=query)
             if self.sees(model)

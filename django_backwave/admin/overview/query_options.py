@@ -1,4 +1,4 @@
-"""What the user has chosen on the overview. It is all in the address, so a refresh keeps it."""
+"""The user's display options on the overview. They are kept in the query string, so a refresh keeps them."""
 
 from typing import NamedTuple
 
@@ -9,19 +9,19 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import linked
 
-#: The most rows of a part that was opened: each of them costs reads.
+#: The maximum number of rows in an expanded section. Each row costs queries.
 MOST_OPENED = 200
 
 
 def address_with(request: HttpRequest, name: str, *values: str) -> str:
-    """Return this page's address with one choice changed."""
+    """Return the current page's URL with one query parameter replaced."""
     query = request.GET.copy()
     query.setlist(name, list(values))
     return f"?{query.urlencode()}"
 
 
 class Part(NamedTuple):
-    """A part of the page that shows ``usual`` rows until somebody asks for the rest."""
+    """A section of the overview that shows only ``collapsed_rows`` rows until the user expands it."""
 
     request: HttpRequest
     name: str
@@ -29,16 +29,16 @@ class Part(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        """Whether somebody has asked for the rest."""
+        """Whether the user has expanded this section."""
         return self.name in self.request.GET.getlist("more")
 
     @property
     def most(self) -> int:
-        """The rows to show."""
+        """The number of rows to show."""
         return MOST_OPENED if self.is_open else self.usual
 
     def rest(self, total: int) -> str:
-        """Return the line below the rows: how many are left out, and the link that opens or closes them."""
+        """Return the line below the rows: the number of hidden rows, and a link to expand or collapse."""
         if total <= self.usual:
             return ""
         more = display.and_more(total - self.most)

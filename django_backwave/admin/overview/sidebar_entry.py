@@ -19,25 +19,25 @@ if TYPE_CHECKING:
 else:
     permissions = later("admin.overview.permissions")
 
-# The admin sorts its menu by these names. A page doesn't show the space, and it sorts before every letter.
+# The admin sorts its menu by this name. The invisible leading space puts the overview first.
 Overview._meta.verbose_name_plural = format_lazy(" {}", _("Overview"))
 
 
 @admin.register(Overview)
 class OverviewAdmin(ReadOnlyAdmin):
-    """Leads to the app's own page, which shows the overview."""
+    """A sidebar entry that redirects to the app's index page, which shows the overview."""
 
     def get_urls(self) -> list[Any]:
-        """Return only the address that the sidebar links to: there are no rows to show."""
+        """Return only the URL that the sidebar links to, because this model has no rows."""
         view = self.admin_site.admin_view(self.changelist_view)
         return [path("", view, name="django_backwave_overview_changelist")]
 
     def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Offer the entry to those who would find the overview there."""
+        """Show the entry only to users who may see the overview."""
         return permissions.Viewer.of(request, site_name=self.admin_site.name) is not None
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Lead to the overview."""
+        """Redirect to the overview."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         return HttpResponseRedirect(

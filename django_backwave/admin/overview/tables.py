@@ -18,8 +18,11 @@ from django_backwave.models import Worker
 from django_backwave.monitoring.needs_attention import WORDS, tone
 from django_backwave.monitoring.reads.metrics import Figures
 
-#: The usual rows of queues and of workers, and of running jobs.
-MOST_ROWS, MOST_RUNNING = 50, 5
+#: The number of queues, and of workers, shown until the user expands the table.
+MOST_ROWS = 50
+
+#: The number of long-running jobs shown.
+MOST_RUNNING = 5
 
 
 def running(figures: Figures, viewer: Viewer) -> Table:

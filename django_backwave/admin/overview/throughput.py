@@ -1,4 +1,4 @@
-"""The overview's five numbers, and its pictures of the work done."""
+"""The overview's five summary tiles and its throughput charts."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -9,7 +9,7 @@ from django.utils.html import format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_backwave.admin.overview import charts as pictures
+from django_backwave.admin.overview import charts
 from django_backwave.admin.overview.query_options import address_with
 from django_backwave.base.durations import NOTHING, duration
 from django_backwave.core.tally import KEPT, Span, minute_of, start_of
@@ -18,12 +18,12 @@ from django_backwave.monitoring.reads.metrics import Figures
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.queues import Number
 
-#: The successes and the failures of each step.
+#: The counts of succeeded and of failed attempts, per minute or hour.
 type Course = tuple[list[int], list[int]]
 
 
 class Period(NamedTuple):
-    """A picture's time axis. It has a mark every ``mark`` steps; the formats are those of ``date``."""
+    """A chart's time axis, with a tick every ``tick_every`` steps. Formats are for the ``date`` filter."""
 
     label: Any
     steps: int
@@ -41,29 +41,28 @@ PERIODS = {
 
 
 def periods(figures: Figures) -> dict[str, Period]:
-    """Return the periods to choose from: the usual ones, and that since a worker's start this week."""
-    now, start = (
-        minute_of(figures.at),
-        max((minute_of(each.started_at) for each in figures.workers), default=0),
-    )
+    """Return the selectable periods, including "since the newest worker started" if within a week."""
+    now = minute_of(figures.at)
+    start = max((minute_of(each.started_at) for each in figures.workers), default=0)
     if not 0 < now - start <= PERIODS["week"].steps * Span.HOUR:
         return PERIODS
     span = Span.MINUTE if now - start < KEPT[Span.MINUTE] else Span.HOUR
-    # Without the minute or hour of the start, which has failures of the workers before.
+    # Exclude the minute or hour of the start itself, which includes failures from the previous workers.
     steps = now // span - start // span
-    like = PERIODS["hour" if span is Span.MINUTE else "day" if steps <= 24 else "week"]
-    mark = 60 if span is Span.MINUTE and steps > 60 else like.mark
+    hourly_period = PERIODS["day" if steps <= 24 else "week"]
+    base = PERIODS["hour"] if span is Span.MINUTE else hourly_period
+    tick_every = 60 if span is Span.MINUTE and steps > 60 else base.mark
     label = _("Since the newest worker started")
-    return PERIODS | {"start": like._replace(label=label, steps=steps, mark=mark)}
+    return PERIODS | {"start": base._replace(label=label, steps=steps, mark=tick_every)}
 
 
 def chosen(figures: Figures, request: HttpRequest) -> Period:
-    """Return the period of the pictures, and of the table of job names."""
+    """Return the period that the user selected for the charts and the error table."""
     return periods(figures).get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
 
 
 class Tile(NamedTuple):
-    """One large number."""
+    """A summary tile: one large number, with a title and a caption."""
 
     name: str
     value: str
@@ -72,7 +71,7 @@ class Tile(NamedTuple):
 
 
 def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules: set[str]) -> list[Tile]:
-    """Return the five numbers. ``rules``: those that need attention, which turn their numbers red."""
+    """Return the five summary tiles. ``rules`` are the ids of the violated rules, which turn tiles red."""
     done, failed = map(sum, hour)
     share = failed / max(1, done + failed)
     age, queue = max(((age, queue) for queue, age in figures.ages.items()), default=(0.0, ""))
@@ -111,23 +110,23 @@ def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules
 
 
 def rate(value: float) -> str:
-    """Return a number with decimals only if it is small."""
+    """Format a number, with decimals only if it is below 10."""
     return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
 def percent(share: float) -> str:
-    """Return a share; one that is above 0 never reads as 0."""
+    """Format a fraction as a percentage. A value above zero is never shown as 0 %."""
     return "< 0.1 %" if 0 < share < 0.001 else f"{rate(round(share * 100, 1))} %"
 
 
-def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, Any]:
-    """Return two pictures, because a few failures would vanish beside many successes."""
+def charts_context(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, Any]:
+    """Return the charts' context. Failures get their own chart, or many successes would dwarf them."""
     period = chosen(figures, request)
     steps, by_minute = figures.last(period.steps, period.span), period.span is Span.MINUTE
-    course = hour if period is PERIODS["hour"] else tally.over_time(steps, using=figures.using)
+    series = hour if period is PERIODS["hour"] else tally.over_time(steps, using=figures.using)
     times = [timezone.localtime(start_of(step)) for step in steps]
     labels = [dateformat.format(at, period.step_format) for at in times]
-    marks = {
+    ticks = {
         number: dateformat.format(at, period.mark_format)
         for number, at in enumerate(times)
         if (at.minute if by_minute else at.hour) % period.mark == 0
@@ -138,13 +137,13 @@ def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, An
         else (_("Done an hour"), _("Failed attempts an hour"))
     )
     drawn = []
-    for title, values, tone in zip(titles, course, ("done", "bad"), strict=True):
+    for title, values, tone in zip(titles, series, ("done", "bad"), strict=True):
         total = _("%(count)s in all") % {"count": f"{sum(values):,}"}
         drawn.append(
-            (title, total, pictures.chart(values, labels, marks, tone=tone, aloud=f"{title}: {total}"))
+            (title, total, charts.chart(values, labels, ticks, tone=tone, aria_label=f"{title}: {total}"))
         )
     rows = format_html_join(
-        "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *course, strict=True)
+        "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *series, strict=True)
     )
     choices = [(each, address_with(request, "span", key)) for key, each in periods(figures).items()]
     return {"periods": choices, "period": period, "charts": drawn, "rows": rows}

@@ -1,1 +1,4 @@
-"""The pages of schedules: ``views`` answers requests, ``forms`` reads input, ``display`` formats."""
+"""The admin pages for schedules. Start at ``views.py``.
+
+``forms.py`` validates input, ``display.py`` formats a schedule, and ``last_jobs.py`` lists its recent jobs.
+"""

@@ -41,7 +41,7 @@ _BADGES = {
 
 @dataclass
 class Shown:
-    """A schedule as templates use it. ``declared``: its definition in this code, if any.
+    """A schedule, prepared for templates. ``declared`` is its definition in this process's code, if any.
 
     ``last_job`` is the status's ``working_job``, and ``last_phase`` is its phase if it is ready.
     """
@@ -55,56 +55,56 @@ class Shown:
 
     @property
     def row(self) -> Row:
-        """The row."""
+        """The schedule's database row."""
         return self.status.row
 
     @cached_property
     def definition(self) -> Schedule | None:
-        """Its task and arguments, if this process knows them."""
+        """The schedule's task and arguments, or None if this process doesn't know them."""
         with suppress(InvalidSchedule):
             return Schedule.from_row(self.row) if self.row.is_stored else self.declared
         return None
 
     @property
     def job_name(self) -> str:
-        """The name of its jobs."""
+        """The job name that the schedule enqueues."""
         return self.declared.task.job_name if self.declared else self.row.job_name or ""
 
     @property
     def own_rule(self) -> str:
-        """The time that applies without an override."""
+        """The cron or interval rule that applies when there is no override."""
         return self.declared.rule.text if self.declared else self.row.rule
 
     @property
     def is_retrying(self) -> bool:
-        """Whether its last job has failed, and waits for another attempt or is making one."""
+        """Whether the schedule's last job has failed, and is waiting for a retry or running one."""
         job = self.last_job
         if job is None or job.state not in UNFINISHED or self.last_phase is ReadyPhase.SCHEDULED:
             return False
         return self.last_phase is ReadyPhase.RETRYING or job.failures > 0
 
     def name(self) -> SafeString:
-        """Return its name for a narrow column."""
+        """Render the schedule's name so that it can wrap in a narrow column."""
         return display.breaking(self.row.name)
 
     def badge(self) -> SafeString:
-        """Return its condition, and who has paused it."""
+        """Render the schedule's condition as a badge, with the actor who paused it, if any."""
         badge = display.badge(*_BADGES[self.status.condition])
-        # Not a Condition: scripts read those from backwave_status, and one retry must not alarm them.
+        # This is not a Condition, because scripts read those from backwave_status and would alert on a retry.
         if self.status.condition is Condition.ON_TIME and self.is_retrying:
             badge = display.badge(_("last job is retrying"), "warn")
         by = self.row.paused_by
         return display.two_lines(badge, _("by %(actor)s") % {"actor": by}) if by else badge
 
     def source(self) -> Any:
-        """Return who defines it."""
+        """Describe where the schedule is defined (in code or stored), and whether its time is overridden."""
         row, by = self.row, {"actor": self.row.changed_by or _("the application")}
         if row.is_stored:
             return _("stored, time overridden") if row.override else _("stored by %(actor)s") % by
         return _("code, time overridden by %(actor)s") % by if row.override else _("code")
 
     def rule(self) -> SafeString:
-        """Return the time in force, with its zone and its sentence."""
+        """Render the effective rule, with its explanation and time zone."""
         rule = self.status.rule
         code = format_html("<code>{}</code>", rule.when if rule else self.row.in_force)
         if rule is None:
@@ -112,7 +112,7 @@ class Shown:
         return display.two_lines(code, rule.explain() + ("" if isinstance(rule, Every) else f", {rule.zone}"))
 
     def upcoming(self) -> Any:
-        """Return the next three occurrences, with UTC as the tooltip. An interval has no zone of its own."""
+        """Render the next three occurrences, with UTC as the tooltip. Intervals use the current time zone."""
         upcoming = self.status.upcoming(3)
         if isinstance(self.status.rule, Every):
             with suppress(OverflowError):
@@ -121,7 +121,7 @@ class Shown:
         return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NOTHING
 
     def last(self) -> Any:
-        """Return its last job's state as a link, how long ago that was enqueued, and its failures."""
+        """Render the last job's state as a link, with its age and its failures."""
         job, at = self.last_job, self.status.last_at
         at = self.status.last_job.enqueued_at if self.status.last_job else at
         ago = "" if at is None else display.relative(at, self.status.at)
@@ -135,7 +135,7 @@ class Shown:
         return display.two_lines(cell, display.failed_count(job)) if job.failures else cell
 
     def facts(self) -> list[tuple[Any, Any]]:
-        """Return the labels and values of its page."""
+        """Return the (label, value) rows of the schedule's detail page."""
         row, schedule = self.row, self.definition
         facts = [(_("Job"), self.job_name or NOTHING), (_("Source"), self.source()), (_("Time"), self.rule())]
         if self.own_rule != row.in_force:

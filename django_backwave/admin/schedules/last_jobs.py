@@ -19,12 +19,15 @@ from django_backwave.features.schedules.decide import key_of
 from django_backwave.models import Job
 from django_backwave.store.reads import generations
 
-#: The jobs that the table shows.
+#: The number of jobs in the table.
 MOST = 10
 
 
 def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | None:
-    """List those that the user may see. Only a schedule's key tells its jobs from others of their name."""
+    """Return a table of the schedule's recent jobs that the user may see, or None if there are none.
+
+    Only a schedule's key distinguishes its jobs. Without that key, the table lists all jobs of the same name.
+    """
     jobs = site.is_registered(Job) and site.get_model_admin(Job)
     if not (isinstance(jobs, JobAdmin) and jobs.has_view_permission(request)):
         return None

@@ -1,4 +1,4 @@
-"""Lists schedules, shows one, and carries out its forms and buttons."""
+"""The ModelAdmin for schedules: the list, the detail page, and their forms and buttons."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ else:
     schedules = later("schedules")
     scheduling = later("features.schedules.definition")
 
-#: Whoever has it can run every job with any arguments, so no other permission includes it.
+#: This permission lets a user run any job with any arguments, so no other permission implies it.
 STORE = "django_backwave.store_schedule"
 
 #: Each button's function, and its messages for "changed" and "nothing changed".
@@ -87,17 +87,20 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
 
 
 def _beside_the_request(request: HttpRequest) -> AbstractContextManager[object]:
-    """Open the jobs' transaction too: a write is refused if only another database has ATOMIC_REQUESTS."""
-    has_one = any(each.in_atomic_block for each in connections.all(initialized_only=True))
-    return committing(jobs_database()) if has_one and request.method == "POST" else nullcontext()
+    """Open a transaction on the jobs' database for a POST under ATOMIC_REQUESTS.
+
+    Without it, writes are refused when only another database has ATOMIC_REQUESTS.
+    """
+    in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
+    return committing(jobs_database()) if in_transaction and request.method == "POST" else nullcontext()
 
 
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
-    """Has views of its own, because a declared schedule may have no row yet."""
+    """Shows schedules with custom views, because a schedule declared in code may have no row yet."""
 
     def get_urls(self) -> list[Any]:
-        """Return each page's address, with the permissions that it needs besides ``view_schedule``."""
+        """Return the URL patterns. Each view lists the permissions it needs besides ``view_schedule``."""
         pages: dict[str, tuple[Callable[..., HttpResponse], list[str]]] = {
             "changelist": (self._list, []),
             "add": (self._edit, [STORE]),
@@ -137,10 +140,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def _list(self, request: HttpRequest) -> HttpResponse:
         after, typed = (request.GET.get(name, "")[:NAME_LENGTH].replace("\0", "") for name in ("after", "q"))
-        survey, size = (
-            schedule_reads.Survey(declarations.declared_rules(), using=jobs_database()),
-            self.list_per_page,
-        )
+        survey = schedule_reads.Survey(declarations.declared_rules(), using=jobs_database())
+        size = self.list_per_page
         found = survey.page(after=after, search=cleaned(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
         shown = self._shown(request, found[:size])
@@ -193,9 +194,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         title: Any,
         status: schedule_reads.Status | None,
     ) -> HttpResponse:
-        """Show a form, and with valid input the next times. Only the button below those saves.
+        """Show a form, with a preview of the next times once the input is valid, and save it on request.
 
-        That button sends the rule whose times stand above it, so no other rule is saved unseen.
+        The Save button submits the rule that was previewed, so a rule can't be saved without its preview.
         """
         times = (
             list(map(schedule_display.time_cells, scheduling.next_times(form.rule, 5)))
@@ -239,10 +240,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self._url())
 
     def _press(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
-        """Act on POST. A GET, as after a new login, only shows the schedule."""
+        """Apply a button on POST, then redirect back. A GET (after a login, for example) only redirects."""
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
-            with shards.in_database(shards.known(jobs_database())):  # named, as for the other operations
+            with shards.in_database(shards.known(jobs_database())):  # explicit, as in the other operations
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
             if has_changed:
                 messages.success(request, changed % {"name": status.row.name})
