@@ -1,12 +1,13 @@
 """The admin's operations as functions.
 
-Each takes ``actor`` and ``using``. The actor is who asks, for the record in Action. Without one, only
-discards, reschedules, pauses and changes of limits are recorded. ``using`` is the database, by default the
-one in which jobs are written.
+Each function takes ``actor`` and ``using``. ``actor`` names who requested the change, for the Action record.
+Without an actor, only discards, reschedules, pauses and changes of limits are recorded. ``using`` is the
+database alias, by default the one to which jobs are written.
 
-Each joins the caller's transaction there. Without a transaction, those that go by a filter use one for each
-slice of 1,000 jobs. With shards, those that take ids find each job's shard, and raise ForeignTransaction if a
-transaction is open only elsewhere. The others need ``using`` or ``on_shard``.
+Each function joins the caller's transaction on that database. Outside a transaction, the ``*_matching``
+functions commit once per batch of 1,000 jobs. With shards, the functions that take ids find each job's shard,
+and raise ForeignTransaction if a transaction is open only on another database. The other functions need
+``using`` or ``on_shard``.
 
 The functions are in ``by_id.py``, ``bulk.py``, ``pauses.py`` and ``limit_overrides.py``. They check their
 input with the other files here, and write through ``store/operate/``.
@@ -36,7 +37,7 @@ from django_backwave.core.actions import (
 class Matched:
     """The number of jobs with each result, of all that matched a filter.
 
-    ``before`` is where to go on if only some slices were asked for; None: that was all.
+    If ``slices`` stopped the operation early, ``before`` is the id to continue from. Otherwise it is None.
     """
 
     counts: Mapping[Enum, int]

@@ -49,10 +49,10 @@ def cancel_matching(
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
-        before: The ``before`` of an earlier answer, to continue from there.
-        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+        before: The ``before`` of an earlier result, to continue from there.
+        slices: Stop after this many batches of up to 1,000 jobs. Default: process all.
 
     Example:
         >>> results = [send_receipt.enqueue(order_id) for order_id in (7, 8)]
@@ -99,10 +99,10 @@ def requeue_matching(
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
         error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
         reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
-        before: The ``before`` of an earlier answer, to continue from there.
-        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+        before: The ``before`` of an earlier result, to continue from there.
+        slices: Stop after this many batches of up to 1,000 jobs. Default: process all.
 
     Example:
         >>> dead_letter.refresh()
@@ -161,10 +161,10 @@ def discard_matching(
         note: Why the jobs are discarded; it is kept in the Action.
         done: True if the work was done by hand, so that their children run. False cancels the children.
             Default: cancel them, with a warning.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
-        before: The ``before`` of an earlier answer, to continue from there.
-        slices: Stop after this many slices of up to 1,000 jobs. Default: do all.
+        before: The ``before`` of an earlier result, to continue from there.
+        slices: Stop after this many batches of up to 1,000 jobs. Default: process all.
 
     Example:
         >>> done = operations.discard_matching(name=dead_letter.task.job_name, note="Sent by post")
@@ -189,13 +189,13 @@ def discard_matching(
 
 def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) -> Matched:
     counts: Counter[Enum] = Counter()
-    if slices is not None and slices < 1:  # a ``before`` of None would say that all is done
+    if slices is not None and slices < 1:  # returning ``before=None`` would wrongly mean "finished"
         return Matched(counts=counts, before=before or UUID(int=2**128 - 1))
     done = 0
     while slices is None or done < slices:
-        made = step(before=before)
-        counts += Counter(made.results.values())
-        before = made.before
+        batch = step(before=before)
+        counts += Counter(batch.results.values())
+        before = batch.before
         done += 1
         if before is None:
             break
@@ -217,7 +217,7 @@ def _explained(matched: Matched, using: str, queue: str | None, name: str | None
 
 
 def _warn_of_state(state: JobState, advice: str) -> None:
-    """Warn about a state in which the operation takes no job. Suggest no other: that could be dangerous."""
+    """Warn that the operation never applies to this state. Suggesting a similar state could be dangerous."""
     from django_backwave.operations import names
 
     names.warn_if_unknown(Name(state.name, False), "state", advice)

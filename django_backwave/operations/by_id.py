@@ -31,13 +31,13 @@ from django_backwave.store.database.transactions import will_write
 
 
 def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[CancelResult]:
-    """Cancel jobs (G8), and return what that did to each one that exists.
+    """Cancel jobs (G8), and return the result for each one that exists.
 
     A job that waits never runs. The handler of a running job is asked to stop.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -53,15 +53,16 @@ def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None 
 def requeue(
     job_ids: Iterable[UUID | str], *, reset_failures: bool = True, actor: str = "", using: str | None = None
 ) -> ById[RequeueResult]:
-    """Let dead-lettered, quarantined and cancelled jobs run again; return what that did to each.
+    """Let dead-lettered, quarantined and cancelled jobs run again; return the result for each.
 
-    A job is due now, unless it has never started and its due time is still to come. Its expiry is removed.
-    The jobs that were cancelled only because of them wait for them again, and are in the answer too.
+    A job becomes due now, unless it has never started and its due time is in the future. Its expiry is
+    removed. Descendants that were cancelled only because of these jobs wait for them again, and are included
+    in the returned dict.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -83,7 +84,7 @@ def discard(
     actor: str = "",
     using: str | None = None,
 ) -> ById[DiscardResult]:
-    """Close dead-lettered and quarantined jobs without running them; return what that did to each.
+    """Close dead-lettered and quarantined jobs without running them; return the result for each.
 
     They become CANCELLED. No signal is sent, and no reaction is enqueued.
 
@@ -92,7 +93,7 @@ def discard(
         note: Why the jobs are discarded; it is kept in the Action.
         done: True if the work was done by hand, so that their children run. False cancels the children.
             Default: cancel them, with a warning.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -101,23 +102,23 @@ def discard(
     """
     from django_backwave.store.operate import discard as store
 
-    closing = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
-    return _where_they_are(closing, job_ids, using)
+    operation = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
+    return _where_they_are(operation, job_ids, using)
 
 
 def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[RunAgain]:
-    """Enqueue the work of jobs with keys as new generations; return what that did for each.
+    """Enqueue copies of jobs with keys as new generations; return the result for each.
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
     A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
     steps. The key's window starts again, and ``task_enqueued`` is not sent.
 
-    If a parent is among the jobs, its child's copy waits for its copy. A parent that was pruned or cancelled
-    doesn't keep a copy from running, but reading a pruned one raises ParentPruned.
+    If a parent and its child are both given, the child's copy waits for the parent's copy. A pruned or
+    cancelled parent doesn't block a copy, but reading a pruned parent raises ParentPruned.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -142,7 +143,7 @@ def reschedule(
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         due_at: The new due time, aware under USE_TZ.
-        actor: Who asks. The change is always recorded as an Action.
+        actor: Who requests the change. The change is always recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -160,13 +161,13 @@ def reschedule(
 def run_now(
     job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
 ) -> ById[RescheduleResult]:
-    """Make jobs that wait to run due now, even before their parents; return the result for each.
+    """Make pending jobs due now, even if their parents have not ended; return the result for each.
 
     A job that waits for an earlier one of its sequence is left as it is.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -187,13 +188,13 @@ def change(
     actor: str = "",
     using: str | None = None,
 ) -> ById[ChangeResult]:
-    """Give jobs that wait to run another priority, queue, or both; return what that did to each.
+    """Change the priority or queue of jobs that wait to run; return the result for each.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         priority: The new priority, from -100 to 100. Default: unchanged.
         queue: The new queue. A job with a key can't change its queue. Default: unchanged.
-        actor: Who asks. If given, the change is recorded as an Action.
+        actor: Who requests the change. If given, the change is recorded as an Action.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -215,7 +216,7 @@ def change(
 def _where_they_are[Result](
     operation: Callable[..., dict[UUID, Result]], job_ids: Iterable[UUID | str], using: str | None
 ) -> ById[Result]:
-    """Carry out an operation in the given database, or else in each shard that has some of the jobs."""
+    """Run an operation in the given database, or else in each shard that has some of the jobs."""
     from django_backwave.store.operate import cross_shard
 
     ids = _ids(job_ids)
@@ -224,8 +225,10 @@ def _where_they_are[Result](
         will_write(using)
         return ById(operation(ids, using=using))
     found = placement.of_jobs(ids)
-    cross_shard.refuse(found)  # the caller can't know which shards an id leads to
-    return ById(item for alias, its in found.items() for item in operation(its, using=alias).items())
+    cross_shard.refuse(found)  # the caller can't tell from the ids which shards need a transaction
+    return ById(
+        item for alias, shard_ids in found.items() for item in operation(shard_ids, using=alias).items()
+    )
 
 
 def _ids(job_ids: Iterable[UUID | str]) -> list[UUID]:

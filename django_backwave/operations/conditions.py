@@ -1,4 +1,4 @@
-"""Checks the filters of the operations on many jobs, and turns them into a condition."""
+"""Validates the filters of the ``*_matching`` operations, and combines them into a Q object."""
 
 from collections.abc import Collection
 from datetime import datetime
@@ -17,7 +17,7 @@ from django_backwave.core.user_input import text_in
 
 
 def states(given: JobState | Collection[JobState] | None) -> frozenset[JobState]:
-    """Return the states that a filter names; none without that filter. Raises TypeError."""
+    """Return the states of a ``state`` filter, or an empty set if it is None. Raises TypeError."""
     if given is None:
         return frozenset()
     several = given if isinstance(given, Collection) else [given]
@@ -38,8 +38,8 @@ def matching(
     error: str | None = None,
     or_laneless: bool = False,
 ) -> Q:
-    """Return the condition that a job matches all that is given. Raises TypeError or ValueError."""
-    # Not at the top: ``operations`` may be imported before the models are ready.
+    """Return the condition that a job matches all given filters. Raises TypeError or ValueError."""
+    # Imported here, because ``operations`` may be imported before the models are ready.
     from django_backwave.monitoring.reads.job_list import of_lane
     from django_backwave.store.common.tags import ids_with
     from django_backwave.store.reads.failures import failed_with
@@ -64,7 +64,7 @@ def matching(
 
 
 def of_own_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
-    """Leave out the jobs without a lane, such as children, unless this code will give them that one."""
+    """Filter job ids by lane. Jobs without a lane yet, such as children, stay if they would get this one."""
     from django_backwave.models import Job
 
     routes, laneless = lanes.routes(registry.tasks()), Job.objects.using(using).filter(pk__in=ids, lane=None)

@@ -1,4 +1,4 @@
-"""Finds the limit, or the tenant of one, that an operator means."""
+"""Resolves the limit and tenant names that an operator gives, and warns if an override has no effect."""
 
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
@@ -19,18 +19,18 @@ from django_backwave.store.limits import declarations
 
 logger = get_logger("names")
 
-#: The old lanes of a limit whose jobs are looked at.
+#: How many of a limit's lanes are checked to decide whether the limit is still in use.
 MOST_LANES = 20
 
-#: The doubt about a tenant that no job can have. The admin refuses such a tenant. ``set_limit()`` only warns,
-#: because 0.2.0 accepted it.
+#: The warning code for a tenant that no job can have. The admin rejects such a tenant, but ``set_limit()``
+#: only warns, because 0.2.0 accepted it.
 IMPOSSIBLE = "impossible_tenant"
 
 
 def key_of(typed: str, each: str | None, using: str) -> str:
     """Return the key of a limit's or a tenant's row. Either argument may be a pasted lane.
 
-    A limit that no worker has seen gets its row here. Raises InvalidJob.
+    Creates the row of a limit that no worker has seen yet. Raises InvalidJob.
     """
     discovery.discover_if_possible()
     code, stored = lanes.declared(registry.tasks()), dict(reads.rules(using=using).values_list("pk", "each"))
@@ -38,7 +38,7 @@ def key_of(typed: str, each: str | None, using: str) -> str:
         typed, each = limit_of(cleaned(typed)), cleaned(typed)
     name, known, nearest = read_name(text_in(typed), {*code, *stored})
     if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting(using=using)):
-        # The code has dropped it before any worker saw it.
+        # Jobs wait under this limit, but it was removed from the code before any worker saw it.
         code[name], known = LimitRule(False, Numbers()), True
     if not known:
         raise InvalidJob(
@@ -54,7 +54,7 @@ def key_of(typed: str, each: str | None, using: str) -> str:
 def _advice(name: str, nearest: str | None, known: Collection[str]) -> str:
     if (task := registry.resolve(name)) and limits.of(task):
         return f"That job has: {_quoted(each.name or '' for each in limits.of(task))}."
-    if nearest and not task:  # a job's name is near that of another job's limit
+    if nearest and not task:  # for a job's name, the closest match could be another job's limit
         return f"Did you mean {nearest!r}?"
     return (
         "The admin's page Limits lists them." if known and not task else "Give a job limit=Limit(...) first."
@@ -66,7 +66,7 @@ def _quoted(names: Iterable[str]) -> str:
 
 
 def _tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
-    """Return a tenant without what pasting adds, unless one with jobs is spelt exactly so."""
+    """Strip what pasting adds to a tenant's name, unless a tenant with jobs has exactly that spelling."""
     typed = checked_word(typed, "each", LANE_LENGTH, "Name the tenant as the limit's each= does.")
     text = cleaned(typed)
     if "/" in text and limit_of(text) in names:
@@ -77,20 +77,20 @@ def _tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
 
 
 class Doubt(NamedTuple):
-    """Why numbers that were set may hold for no job. ``action`` is the word of its log line."""
+    """A reason why an override may affect no job. ``action`` is the ``action=`` value of its log line."""
 
     action: str
     text: str
 
 
 def log(key: str, found: Iterable[Doubt]) -> None:
-    """Log doubts as warnings."""
+    """Log the warnings about a limit key."""
     for doubt in found:
         logger.warning("action=%s limit=%s: %s", doubt.action, key, doubt.text)
 
 
 def doubts(key: str, using: str) -> Iterator[Doubt]:
-    """Say why numbers for a key may do nothing."""
+    """Yield the reasons why an override for this limit or tenant may have no effect."""
     name, tenant = limit_of(key), tenant_of(key)
     yield from if_unused(key, using)
     if tenant and not tenants.is_seen(name, tenant, using=using):
@@ -100,17 +100,18 @@ def doubts(key: str, using: str) -> Iterator[Doubt]:
 
 
 def if_unused(key: str, using: str) -> Iterator[Doubt]:
-    """Say so if no job passes a key's limit any more, although old lanes may still have its name."""
+    """Yield a warning if no job uses the key's limit any more, even if old lanes still have its name."""
     discovery.discover_if_possible()
     name, code, by_job = limit_of(key), lanes.declared(registry.tasks()), reads.limits_of_jobs(using=using)
     jobs = code[name].jobs if name in code else ()
-    if any(name in its for its in by_job.values()) or any(job not in by_job for job in jobs):
-        return  # workers use the limit, or will when they get this code
+    if any(name in job_limits for job_limits in by_job.values()) or any(job not in by_job for job in jobs):
+        return  # workers use the limit, or will use it once they run this code
     old = [each for each in reads.waiting(using=using) if limit_of(each[0]) == name][:MOST_LANES]
-    passed = {each for its in reads.gates_of_lanes(old, clock.read(using), using=using) for each in its}
+    lane_gates = reads.gates_of_lanes(old, clock.read(using), using=using)
+    passed = {each for gates in lane_gates for each in gates}
     if name not in passed:
-        heirs = {*passed, *(each for job in (name, *jobs) for each in by_job.get(job, ()))}
-        advice = f" Its jobs now have: {_quoted(heirs)}." if heirs else ""
+        successors = {*passed, *(each for job in (name, *jobs) for each in by_job.get(job, ()))}
+        advice = f" Its jobs now have: {_quoted(successors)}." if successors else ""
         yield Doubt("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
 
 

@@ -20,7 +20,7 @@ def set_limit(
     actor: str = "",
     using: str | None = None,
 ) -> bool:
-    """Give a limit, or one tenant of it, numbers that outlast deploys. Return whether anything changed.
+    """Override the numbers of a limit or one tenant, also across deploys. Return whether anything changed.
 
     A number that is left out stays as it is.
 
@@ -30,7 +30,7 @@ def set_limit(
         at_once: How many jobs may run at a time; 0 stops all starts.
         starts: How many jobs may start in each ``per``.
         per: The period of ``starts``: seconds or a timedelta.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -53,12 +53,12 @@ def set_limit(
 
 
 def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:
-    """Remove the numbers that ``set_limit`` has given, and return whether there were any.
+    """Remove the overrides that ``set_limit`` made, and return whether there were any.
 
     Args:
         name: The limit's name.
         each: The tenant whose numbers to remove, such as "tenant:7". Default: the limit's own numbers.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -84,7 +84,7 @@ def open_limit(name: str, *, each: str | None = None, actor: str = "", using: st
     Args:
         name: The limit's name.
         each: The tenant to open it for, such as "tenant:7". Default: all tenants.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:

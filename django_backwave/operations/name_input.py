@@ -1,4 +1,4 @@
-"""Cleans a queue or job name as somebody typed it. It can be imported before the models are loaded."""
+"""Cleans a queue or job name that an operator typed. Importing this module doesn't need the models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The queues and job names that exist, to compare with what somebody typed."""
+"""Lists the known queues and job names, which are used to detect typos in an operator's input."""
 
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
@@ -9,7 +9,7 @@ from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
 
-#: The most pairs of queue and priority with ready jobs that are read. MySQL ends a recursion at 1,000.
+#: The maximum number of (queue, priority) pairs to read. MySQL aborts a recursive query at 1,000 steps.
 MOST_TRACKS = 900
 
 

@@ -27,7 +27,7 @@ def pause(
     Args:
         queue: The queue to pause. Give either this or ``name``.
         name: The job name to pause, in every queue and under all of the job's aliases.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:
@@ -50,7 +50,7 @@ def resume(
     Args:
         queue: The paused queue. Give either this or ``name``.
         name: The paused job name, or another name of that job.
-        actor: Who asks, for the Action that records the change.
+        actor: Who requests the change, for its Action record.
         using: The database alias. Default: the jobs' database.
 
     Example:

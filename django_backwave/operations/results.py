@@ -1,4 +1,4 @@
-"""The dict in which an operation returns what it did to each job."""
+"""The dict in which an operation returns its result for each job."""
 
 from contextlib import suppress
 from typing import Any
@@ -6,7 +6,7 @@ from uuid import UUID
 
 
 class ById[Result](dict[UUID, Result]):
-    """A dict with UUIDs as keys. It also finds them by a string, which is what ``result.id`` is."""
+    """A dict keyed by UUID that also accepts the string form, because ``result.id`` is a string."""
 
     def __getitem__(self, job_id: UUID | str) -> Result:
         return super().__getitem__(_as_key(job_id))
@@ -15,7 +15,7 @@ class ById[Result](dict[UUID, Result]):
         return super().__contains__(_as_key(job_id))
 
     def get(self, job_id: UUID | str, default: Any = None, /) -> Any:
-        """Return what was done to a job, or the default if it doesn't exist."""
+        """Return the operation's result for a job, or the default if the job doesn't exist."""
         return super().get(_as_key(job_id), default)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -16,14 +16,15 @@ register = template.Library()
 @register.simple_tag(takes_context=True)
 def backwave_overview(context: template.RequestContext) -> str:
     """Render the overview, or nothing for a user who may not see all jobs."""
-    from django_backwave.admin.overview.page import render  # Django loads this module also without the admin
+    # Imported here, because Django also loads this module in projects without the admin.
+    from django_backwave.admin.overview.page import render
 
     return render(context.request, nonce=context.get("csp_nonce"))
 
 
 @register.simple_tag(takes_context=True)
 def backwave_progress(context: template.Context, job: object, *, reload: bool = False) -> str:
-    """Render a bar that follows a result, a handle or an id. ``reload`` loads the page again at the end."""
+    """Render a live progress bar for a result, handle or id. ``reload`` reloads the page at the end."""
     if job is None or job == "":
         return ""
     try:

@@ -1,4 +1,4 @@
-"""Links the job ids in the sentences of ``why``, for the admin's own templates."""
+"""A tag for the admin's own templates that turns the job ids in ``why()`` messages into links."""
 
 import re
 
@@ -13,8 +13,8 @@ register = template.Library()
 
 @register.simple_tag(takes_context=True)
 def with_links(context: template.RequestContext, text: str, reason: Reason) -> SafeString:
-    """Render a sentence of a reason, with a link for each job that it names and that is not gone."""
-    # Django loads this module also without the admin.
+    """Render a reason's text, with a link for each job that it names and that still exists."""
+    # Imported here, because Django also loads this module in projects without the admin.
     from django_backwave.admin.common.display import in_local_time
     from django_backwave.admin.common.links import address, linked
 

@@ -1,7 +1,7 @@
 """Helpers for your own tests: run jobs in the test itself, look at what is enqueued, move the clock.
 
-Nothing of the package imports this one. Names are loaded on first use: the pytest plugin lies in here, too,
-and is imported before the settings are read. From this import on, likely mistakes are Python warnings too.
+Production code never imports this package. Its names are loaded lazily, because pytest imports the plugin in
+this package before the settings are read. Importing it also turns likely mistakes into Python warnings.
 """
 
 from __future__ import annotations

@@ -21,20 +21,20 @@ from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import AttemptSteps, Deadline, Handler, Host
 
-#: The share of a lease after which it is renewed while the clock is moved.
+#: While the virtual clock moves, a lease is renewed each time this fraction of it has passed.
 BEAT_AFTER = 0.5
 
 
 class Attempt(Execution):
-    """An attempt that runs right here.
+    """An attempt that runs in the test's own thread.
 
-    While its handler moves the clock it gets the heartbeats that a worker would have sent meanwhile.
+    If the handler advances the virtual clock, the attempt gets the heartbeats that a worker would have sent.
     """
 
     def __init__(
         self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object], replays: bool
     ) -> None:
-        # Heartbeats keep the lease; the driver's clock is not asked about it.
+        # A frozen clock keeps the switch from expiring the lease. Simulated heartbeats report a lost lease.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
         host = Host(worker, using, around=hooks.around())
         super().__init__(job, Handler.of(job.name), host, switch, worker_clock.monotonic(), began)
@@ -44,13 +44,13 @@ class Attempt(Execution):
         self.caught: list[BaseException] = []  # the errors of steps whose StepFailed the handler has caught
 
     def in_virtual_time(self) -> AbstractContextManager[None]:
-        """Notice moves of the clock, if there is one."""
-        moving = clock.current()
-        return nullcontext() if moving is None else moving.watched(self._moved)
+        """Return a context in which each move of the virtual clock, if any, triggers heartbeats."""
+        virtual = clock.current()
+        return nullcontext() if virtual is None else virtual.watched(self._moved)
 
     def final(self, report: Report) -> Report:
-        """Return what a worker would have reported, once the handler has ended and nothing is open."""
-        # A rollback has taken back the renewals that were made in it.
+        """Return the report that a worker would make. Call it after rolling back any open transaction."""
+        # Repeat the renewals, because a rollback undoes those that were made inside the transaction.
         for at in self._beats:
             self._renew(at)
         if report.settled or not self._is_over(TIMEOUT_GRACE):
@@ -61,32 +61,32 @@ class Attempt(Execution):
 
     @property
     def started_after(self) -> float | None:
-        """Seconds from the claim to the handler's start: none on a clock that stands still."""
+        """Seconds from the claim to the handler's start. Always zero under a virtual clock."""
         if self.started_at is None or clock.current() is None:
             return super().started_after
         return 0.0
 
     def now(self) -> datetime:
-        """Return the virtual time, if there is one. Otherwise a coroutine could not ask the database."""
+        """Return the virtual time, if any, without a database query, which a coroutine could not make."""
         return super().now() if clock.current() is None else store_clock.read(self.using)
 
     def time_step(self, seconds: float | None) -> None:
-        """Count a step's timeout by the virtual clock."""
+        """Set a step's deadline by the virtual clock."""
         if not self.switch.was_requested(StopReason.TIMEOUT):
             now = (self.started_at or 0.0) + self._ran_for()
             self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)
 
     def before_mark(self) -> None:
-        """Record no step of a handler that a worker would have given up on."""
+        """Raise Stopped before recording a step, if a worker would already have timed the handler out."""
         if self._is_over(TIMEOUT_GRACE):
             raise Stopped(StopReason.TIMEOUT)
 
     def _is_over(self, grace: float = 0.0) -> bool:
-        # A microsecond is the virtual clock's smallest step, and less is an error of rounding.
+        # Allow half a microsecond for rounding errors. The virtual clock's smallest step is one microsecond.
         return (self.started_at or 0.0) + self._ran_for() > self.deadline.ends_at + grace - 5e-7
 
     def _report(self, outcome: Outcome, *, settled: bool = False) -> Report:
-        # Always the longest backoff, so that a test knows how far to move the clock.
+        # Without jitter the backoff is always the longest, so a test knows how far to advance the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
     def _new_steps(self, task: BackWaveTask) -> AttemptSteps:
@@ -99,8 +99,8 @@ class Attempt(Execution):
         return super()._ended(outcome)
 
     def _begin(self) -> None:
-        moving = clock.current()
-        self._began_at = None if moving is None else moving.utc_now(self.using)
+        virtual = clock.current()
+        self._began_at = None if virtual is None else virtual.utc_now(self.using)
         super()._begin()
 
     # Virtual time.
@@ -126,10 +126,10 @@ class Attempt(Execution):
             self.request_stop(StopReason.TIMEOUT)
 
     def _ran_for(self) -> float:
-        moving = clock.current()
-        if moving is None or self._began_at is None:
+        virtual = clock.current()
+        if virtual is None or self._began_at is None:
             return 0.0
-        return (moving.utc_now(self.using) - self._began_at).total_seconds()
+        return (virtual.utc_now(self.using) - self._began_at).total_seconds()
 
     @property
     def _lease(self) -> float:

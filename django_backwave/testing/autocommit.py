@@ -1,9 +1,9 @@
-"""Connections of a test that are in its transaction, as handlers meet them in production: in none.
+"""Emulates autocommit mode for handlers that run inside a test's transaction.
 
-A TestCase wraps each test in a transaction, but a worker's handler starts outside any. There its writes
-survive a later failure, an error affects only one statement, and its outermost ``atomic()`` can be durable
-and runs callbacks. One savepoint around the handler would get most of this wrong. So the connection pretends
-to be in autocommit mode, and uses savepoints for transactions.
+A TestCase wraps each test in a transaction, but in a worker a handler starts outside any transaction. There,
+its writes survive a later failure, an error affects only one statement, and its outermost ``atomic()`` can be
+durable and runs on-commit callbacks. One savepoint around the handler would get most of this wrong. So the
+connection pretends to be in autocommit mode, and uses savepoints for transactions.
 
 Two differences remain. ``close()`` does nothing. And on SQLite, a foreign key that is violated outside
 ``atomic()`` is reported only at the end of the test.
@@ -23,7 +23,7 @@ from django_backwave.store.settle.atomic import LAST_BOUNDS
 
 logger = get_logger("testing")
 
-#: The attributes of a connection in autocommit mode. The lists are copied each time.
+#: The attributes of a connection in autocommit mode. The values are factories, so each use gets new lists.
 _AUTOCOMMIT: dict[str, Callable[[], Any]] = {
     "atomic_blocks": list,
     "autocommit": lambda: True,
@@ -37,7 +37,7 @@ _AUTOCOMMIT: dict[str, Callable[[], Any]] = {
     "savepoint_ids": list,
 }
 
-#: The savepoints' name; they are never nested in each other.
+#: One name is enough, because these savepoints are never nested.
 _NAME = "backwave_testing"
 
 _RAW = re.compile(r"\s*(?:(BEGIN|START\s+TRANSACTION)\b[^;]*|(COMMIT)|ROLLBACK)\s*;?\s*", re.IGNORECASE)
@@ -82,7 +82,7 @@ class _Disguise:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        # Elsewhere a statement that fails takes only itself back.
+        # On other databases, a failed statement rolls back only itself.
         self._errors_abort = connection.vendor == "postgresql"
         self._begun = False
 
@@ -111,7 +111,7 @@ class _Disguise:
                     delattr(connection, name)  # the class has the real ones
                 _become(connection, kept)
 
-    # In the place of the connection's own methods.
+    # Replacements for the connection's own methods.
 
     def _begin(self) -> None:
         if not self._begun:
@@ -122,7 +122,8 @@ class _Disguise:
         if not self._begun:
             return
         if self._connection.features.can_defer_constraint_checks:
-            # As COMMIT does. On PostgreSQL it also defers again what an atomic job had checked at once.
+            # A real COMMIT checks constraints. On PostgreSQL, this call also defers them again after an
+            # atomic job has made them immediate.
             self._connection.check_constraints()
         self._send(f"RELEASE SAVEPOINT {_NAME}")
         self._begun = False
@@ -140,17 +141,19 @@ class _Disguise:
             self._begin()
 
     def _stay_open(self) -> None:
-        """Do nothing: the test's transaction would be lost."""
+        """Ignore ``close()``, which would lose the test's transaction."""
 
     def _execute(
         self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
-            return None  # atomic jobs send it, and a transaction under way keeps the level that it has
+            return None  # atomic jobs send this, but an open transaction can't change its isolation level
         if isinstance(sql, str) and (raw := _RAW.fullmatch(sql)):
-            return (self._begin if raw[1] else self._commit if raw[2] else self._rollback)()
+            if raw[1]:
+                return self._begin()
+            return self._commit() if raw[2] else self._rollback()
         if sql == LAST_BOUNDS:
-            return None  # these settings, and the next, would last until the end of the test
+            return None  # these settings, like the prefix removed below, would last until the test ends
         sql = sql.removeprefix(NO_SCANS) if isinstance(sql, str) else sql
         if not self._connection.autocommit:
             self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
@@ -163,7 +166,7 @@ class _Disguise:
         self._begin()
         try:
             answer = execute()
-            if not reads:  # what it has written would be committed now, and so is checked
+            if not reads:  # autocommit would commit the write now, so check the deferred constraints
                 with self._connection.wrap_database_errors:
                     self._send("SET CONSTRAINTS ALL IMMEDIATE")
                     self._send("SET CONSTRAINTS ALL DEFERRED")

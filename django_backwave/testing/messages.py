@@ -20,14 +20,14 @@ from django_backwave.testing.autocommit import as_in_autocommit
 
 
 class Recorder(Link):
-    """The link of ``run_jobs()``. It confirms every message, so that no test reaches a real broker."""
+    """The fake broker link of ``run_jobs()``. It records and confirms every message, and sends nothing."""
 
     def __init__(self) -> None:
         super().__init__()
         self.sent: list[Message] = []
 
     def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
-        """Keep the messages as a receiver would get them."""
+        """Record the messages in the form in which a receiver would get them."""
         self.sent += map(_as_received, messages)
         return [None] * len(messages)
 
@@ -56,7 +56,7 @@ def receive(
     timestamp: datetime | None = None,
     **properties: Unpack[outgoing_validation.Properties],
 ) -> bool:
-    """Apply a message as a consumer does, without a broker; return False if it was a copy.
+    """Pass a message to its handler as a consumer does, without a broker; return False for a duplicate.
 
     A handler's error is raised here.
 
@@ -84,7 +84,7 @@ def receive(
         exchange,
         receiver.queue if routing_key is None else routing_key,
     )
-    if isinstance(body, bytes):  # unchecked, as from any sender
+    if isinstance(body, bytes):  # not validated, because an external sender could send any bytes
         sent = Outbound(*where, b64encode(body).decode(), base64=True, **shared)
     else:
         sent = outgoing_validation.checked(*where, body, shared)

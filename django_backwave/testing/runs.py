@@ -10,22 +10,22 @@ from django_backwave.core.outcome import Failed, Outcome, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
 from django_backwave.worker.running.errors import alone
 
-#: These count as a handler's failure, like every Exception. Others, such as Ctrl-C, end the test.
+#: These exceptions count as a handler's failure. Others, such as KeyboardInterrupt, end the test.
 _OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)
 
 
 class RunError(AssertionError):
-    """Jobs could not be run to an end: they bring up each other forever, or nothing can run one of them."""
+    """``run_jobs`` could not finish: jobs enqueue each other forever, or a job is unroutable or timed out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
     """One attempt that ``run_jobs`` has made.
 
-    ``result`` is the job as it stood afterwards. ``outcome`` is what the store has written of the attempt:
-    "succeeded", "failed", "snoozed", "cancelled", "released", "timed_out" or "unroutable"; "stale" if the
-    fence has refused it. ``attempt`` is its number, ``error`` what the handler raised. ``messages``
-    are those that it has sent, and ``log`` is what it has logged, whatever ``BACKWAVE["LOGS"]`` says.
+    ``result`` is the job's result after the attempt. ``outcome`` is the recorded outcome: "succeeded",
+    "failed", "snoozed", "cancelled", "released", "timed_out" or "unroutable", or "stale" if the fence refused
+    the write. ``attempt`` is the attempt's number, and ``error`` is what the handler raised. ``messages`` are
+    the messages that the handler sent, and ``log`` is what it logged, regardless of ``BACKWAVE["LOGS"]``.
     """
 
     result: JobResult
@@ -42,15 +42,15 @@ class Run:
 
 
 def raise_if_meant_for_others(run: Run) -> None:
-    """Raise KeyboardInterrupt, and what test frameworks end a test with: no handler's failure is meant."""
+    """Re-raise exceptions that are meant to end the test, such as KeyboardInterrupt or ``pytest.skip()``."""
     if run.error is not None and not isinstance(run.error, _OF_HANDLERS):
         raise run.error
 
 
 def raise_if_wrong(run: Run, reported: Outcome, caught: Sequence[BaseException]) -> None:
-    """Raise what the handler raised, if it did not mean to; RunError if it could not run, or not in time.
+    """Re-raise a handler's error, except GiveUp and Retry. Raise RunError for an unroutable or timed-out job.
 
-    ``caught``: the errors of steps, which the handler has got as StepFailed.
+    ``caught`` has the errors of steps that the handler caught as StepFailed. They are re-raised too.
     """
     who = f"{run.name} (job {run.result.id}, attempt {run.attempt})"
     match reported:

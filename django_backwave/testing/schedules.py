@@ -46,28 +46,28 @@ def run_schedules(
         raise ValueError(
             f"These schedules are in the shards {using!r} and {others[0]!r}. Call run_schedules() for each."
         )
-    made = list[JobResult]()
+    results = list[JobResult]()
     with ExitStack() as stack:
         stack.enter_context(shards.serving(shards.known(using)))
-        moving = clock.current() or stack.enter_context(clock.virtual_clock())
-        end = end_of(until, moving.utc_now(using))
+        virtual = clock.current() or stack.enter_context(clock.virtual_clock())
+        end = end_of(until, virtual.utc_now(using))
         ids = [find(name).row.id for name in names]
         timetable = Timetable(declared(), only=ids, random=lambda: 0.0, using=using)
         while True:
-            look, now = timetable.look(), moving.utc_now(using)
-            made += _new_jobs(look)
+            look, now = timetable.look(), virtual.utc_now(using)
+            results += _new_jobs(look)
             if look.rest == 0:
                 continue
             step = max(now, end if look.rest is None else min(end, now + timedelta(seconds=look.rest)))
             if run:
                 run_jobs(until=step)
             else:
-                moving.move_to(step)
+                virtual.move_to(step)
             if now >= end:
                 break
-    for result in made if run else ():
+    for result in results if run else ():
         result.refresh()
-    return made
+    return results
 
 
 def _new_jobs(look: Look) -> Iterator[JobResult]:

@@ -10,6 +10,9 @@ from django_backwave.store.database.transactions import non_atomic
 
 
 def endpoint(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Make a view answer for itself. A redirect to the login page would look healthy to an uptime check."""
+    """Decorate a view as read-only, uncached, non-atomic and exempt from LoginRequiredMiddleware.
+
+    The views check access themselves. A redirect to the login page would look healthy to an uptime check.
+    """
     vars(view)["login_required"] = False  # as ``login_not_required`` does, without django.contrib.auth
     return non_atomic(never_cache(require_safe(view)))

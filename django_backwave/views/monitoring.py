@@ -1,4 +1,4 @@
-"""The addresses for Prometheus and for uptime checks."""
+"""The metrics view for Prometheus, and the health view for uptime checks."""
 
 from functools import cache
 from typing import Any
@@ -38,7 +38,7 @@ class _Limits(forms.Form):
 
 @endpoint
 def metrics(request: HttpRequest) -> HttpResponse:
-    """Answer in Prometheus's text format."""
+    """Return the metrics in Prometheus's text format."""
     if not _is_trusted(request):
         return _refusal()
     try:
@@ -59,10 +59,13 @@ def _collector() -> Any:
 
 @endpoint
 def health(request: HttpRequest) -> HttpResponse:
-    """Answer 200 or 503. Strangers get no reasons and no thresholds, which would reveal the numbers."""
+    """Return 200 or 503.
+
+    Only authorized clients get the reasons and may set thresholds, because both reveal the metrics.
+    """
     given = {name.strip().lower().replace("-", "_"): value for name, value in request.GET.items()}
     form, trusted = _Limits(given), _is_trusted(request)
-    # A misspelt threshold must not pass for health. "_" only gets a request past an HTTP cache.
+    # Reject unknown parameters, or a misspelt threshold would report "ok". "_" is allowed as a cache buster.
     if unknown := sorted(given.keys() - form.fields.keys() - {"_"}):
         return _plain(400, f"There is no parameter {shown(unknown[0])}. Use {', '.join(form.fields)}.")
     if given.keys() & form.fields.keys() and not trusted:
@@ -90,12 +93,12 @@ def _is_trusted(request: HttpRequest) -> bool:
     try:
         may_view = getattr(user, "is_staff", False) and user.has_perm("django_backwave.view_job")
         return bool(may_view) and not _is_limited(request)
-    except (DatabaseError, InterfaceError):  # the session is in a database that is away
+    except (DatabaseError, InterfaceError):  # the session's database is unreachable
         return False
 
 
 def _is_limited(request: HttpRequest) -> bool:
-    """Whether the admin hides jobs from this login. The numbers would include those."""
+    """Whether the admin hides some jobs from this user. The metrics would include the hidden jobs."""
     if not apps.is_installed("django.contrib.admin"):
         return False
     from django_backwave.admin.jobs.visibility import hides_jobs

@@ -1,4 +1,4 @@
-"""A job's progress for the application's own users. A signed address is the permission to see it."""
+"""Shows a job's progress to the application's end users. Anyone who has the signed URL may see it."""
 
 from datetime import timedelta
 from typing import Any
@@ -18,7 +18,7 @@ from django_backwave.core.states import GIVEN_UP, PENDING, JobState
 from django_backwave.models import Job
 from django_backwave.views.common import endpoint
 
-#: How long an address works.
+#: How long a signed progress URL stays valid.
 VALID_FOR = timedelta(days=1)
 
 _SALT = "django_backwave.progress"
@@ -33,7 +33,7 @@ _STATES: dict[int | None, tuple[str, Any]] = {
 
 
 def address(job_id: UUID, shard: str | None = None) -> str:
-    """Return the address at which anybody can follow a job, in the active language."""
+    """Return the signed URL of a job's progress. The URL also encodes the active language."""
     values = [job_id.hex, translation.get_language(), *([shard] if shard else ())]
     try:
         return reverse("backwave:progress", args=[signing.dumps(values, salt=_SALT)])
@@ -44,25 +44,27 @@ def address(job_id: UUID, shard: str | None = None) -> str:
 
 
 def standing(job_id: UUID, shard: str | None = None) -> dict[str, Any]:
-    """Return how a job stands, without its arguments, output or errors."""
+    """Return a job's state and progress, without its arguments, output or errors."""
     using = placement.of_job(job_id, shard) or jobs_database()
     jobs = Job.objects.using(using).filter(pk=job_id).only("state", "progress").readable()
     number, stored = jobs.values_list("state", "progress").first() or (None, None)
     state, label = _STATES.get(number, ("gone", _("No longer known")))
-    told = Progress.read(stored) if state != "waiting" else None
-    share = 1.0 if state == "succeeded" else told.share if told else None
+    reported = Progress.read(stored) if state != "waiting" else None
+    share: float | None = 1.0
+    if state != "succeeded":
+        share = reported.share if reported else None
     return {
         "state": state,
         "label": str(label),
         "finished": state not in ("waiting", "running"),
         "percent": None if share is None and state == "running" else int((share or 0) * 100),
-        "message": told.message if told and state == "running" else "",
+        "message": reported.message if reported and state == "running" else "",
     }
 
 
 @endpoint
 def progress(request: HttpRequest, token: str) -> HttpResponse:
-    """Answer with ``standing`` as JSON."""
+    """Return a job's state and progress as JSON, or 403 if the token is invalid or has expired."""
     try:
         job_id, language, *shard = signing.loads(token, salt=_SALT, max_age=VALID_FOR)
     except signing.BadSignature:
