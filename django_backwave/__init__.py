@@ -1,6 +1,6 @@
 """Background jobs in the application's own database. docs/contributing/architecture.md maps this package.
 
-Beside it there are ``operations``, ``schedules``, ``amqp``, ``exceptions``, ``signals`` and ``testing``.
+Other public modules are ``operations``, ``schedules``, ``amqp``, ``exceptions``, ``signals`` and ``testing``.
 
 Names are loaded on first use, so that importing the package needs neither settings nor apps.
 """
@@ -44,10 +44,10 @@ if TYPE_CHECKING:
 
 __version__ = "0.6.0.dev2"
 
-# For ``worker/processes/environment.py``. No code of ours runs earlier.
+# A copy of the environment before any other code of this package runs; see worker/processes/environment.py.
 _EARLY_ENVIRONMENT = dict(os.environ)
 
-# Earlier pickles name modules by paths that have changed since; those are found in `former/`.
+# Pickles of earlier releases name modules that have since moved. `former/` keeps those paths importable.
 __path__.append(f"{__path__[0]}/former")
 
 _HOMES = {
@@ -134,5 +134,5 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """List the public names, loaded or not. Each of them loads without settings, as ``help()`` needs."""
+    """List the public names, loaded or not. They all load without settings, so ``help()`` works."""
     return [*__all__, *(name for name in globals() if name.startswith("__"))]

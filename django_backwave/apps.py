@@ -16,7 +16,7 @@ class BackWaveConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks, and keep our migrations from blocking workers."""
+        """Register the system checks, and keep this package's migrations from blocking workers."""
         from django_backwave import checks, compat, conf  # noqa: F401 - importing registers them
         from django_backwave.base import internal_signals, task_receivers
 
@@ -25,7 +25,7 @@ class BackWaveConfig(AppConfig):
         compat.task_enqueued.connect(task_receivers.warn_if_tasks_are_unset, sender=compat.ImmediateBackend)
         compat.yield_names_in_the_shell()
         if conf.has_celery():
-            # Its package makes backwave:// a broker.
+            # Importing the contrib.celery package registers backwave:// as a broker transport.
             import_module("django_backwave.contrib.celery.other_brokers")
             internal_signals.cut_short.connect(_tell_celery)
         if conf.is_set("ALERT"):
@@ -45,7 +45,7 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
 
     def report(line: str) -> None:
         if verbosity and stdout:
-            # Django has begun the line "Applying …", and ends it with "OK".
+            # Django has already printed "Applying …" without a newline, and will append "OK".
             stdout.write(f"\n    {line}", ending="")
             stdout.flush()
 

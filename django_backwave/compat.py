@@ -1,7 +1,7 @@
 """The only module that imports ``django.tasks``; all others import its names from here.
 
-Django 5.2 has no tasks of its own. There they come from the backport ``django_tasks``, which has the same
-classes, some of them under other names.
+Django 5.2 has no tasks framework. On that version the names come from the backport ``django_tasks``, which
+has the same classes, some of them under other names.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING or django.VERSION >= (6, 0):
     )
     from django.tasks.signals import logger as tasks_logger
 
-    #: The package that has Django's tasks: its own backends, too, are named by their path.
+    #: The package that provides Django's tasks framework. The paths of its built-in backends start with it.
     TASKS_PACKAGE = "django.tasks"
 else:
     try:
@@ -58,15 +58,16 @@ else:
 
         from django.core.exceptions import ImproperlyConfigured
 
-        # manage.py prints only the text of a SystemExit. Gunicorn would start its workers again without end.
+        # A management command gets SystemExit, which prints the message without a traceback. A server gets an
+        # ordinary error, because Gunicorn would restart its workers forever after a SystemExit.
         by_command = any(
-            at.f_globals.get("__name__") == "django.core.management" for at, _ in walk_stack(None)
+            frame.f_globals.get("__name__") == "django.core.management" for frame, _ in walk_stack(None)
         )
         raise (SystemExit if by_command else ImproperlyConfigured)(
             f"On Django {django.get_version()}, install django-backwave with its extra [django52], or run "
             f'pip install "django-tasks>=0.12" ({error}).'
         ) from error
-    import django_tasks.checks  # noqa: F401 - all that an entry in INSTALLED_APPS would add
+    import django_tasks.checks  # noqa: F401 - registers its checks, so INSTALLED_APPS needn't list it
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.backends.immediate import ImmediateBackend
     from django_tasks.base import DEFAULT_TASK_PRIORITY, Task, TaskError
@@ -126,16 +127,16 @@ __all__ = [
 
 
 def yield_names_in_the_shell() -> None:
-    """Let every other app's model win over ours of the same name, such as ``Event``, in ``manage.py shell``.
+    """Let other apps' models win name clashes, such as ``Event``, in the auto-imports of ``manage.py shell``.
 
-    A ``shell`` command of our own would be ignored wherever an earlier app has one.
+    This patches Django's command. Shipping a ``shell`` command would not work if an earlier app has one too.
     """
     from django.core.management.commands.shell import Command
 
-    theirs = Command.get_auto_imports
+    original = Command.get_auto_imports
 
     def get_auto_imports(self: Any) -> Any:
-        paths = theirs(self)  # the last of a name wins
+        paths = original(self)  # a later import overrides an earlier one of the same name
         return paths and sorted(paths, key=lambda path: not path.startswith("django_backwave."))
 
     Command.get_auto_imports = get_auto_imports  # type: ignore[method-assign]

@@ -1,7 +1,7 @@
 """The package's loggers.
 
-They quote values, so that a line's ``field=value`` pairs can always be parsed. They also copy the main fields
-to attributes of the record, which is where JSON formatters look.
+Their filters quote values, so that a line's ``field=value`` pairs can always be parsed. They also copy the
+main fields to attributes of the log record, where JSON formatters find them.
 """
 
 import json
@@ -11,14 +11,20 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
+# Both patterns below match every %-placeholder of a log template, so the n-th match is the n-th argument.
+# They differ in what ``findall`` returns, shown here for the template "job=%s attempt=%d: %s".
+
+#: Returns the placeholders with any leading "=": ["=%s", "=%d", "%s"]. Decides which arguments are quoted.
 _PLACEHOLDER = re.compile(r"=?%[\d.]*[a-z]")
 
-#: A placeholder, with the name of the field if it is that field's whole value.
+#: Returns the field name before each placeholder: ["job", "attempt", ""]. Decides which arguments become
+#: attributes of the record.
 _VALUE = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
 
+#: Matches an action that is written in the template itself, as in "action=claimed", and not as an argument.
 _FIXED_ACTION = re.compile(r"action=(\w+)")
 
-#: The record's attribute for each field of a line about a job. ``LogRecord`` has a ``name`` of its own.
+#: Maps the fields of a line about a job to attributes of the record. ``name`` is taken by ``LogRecord``.
 _JOB_ATTRIBUTES = {
     "job": "job_id",
     "name": "job_name",
@@ -28,29 +34,29 @@ _JOB_ATTRIBUTES = {
     "seconds": "duration",
 }
 
-#: Where a record has the values of ``as_extra`` until they become attributes.
+#: The record attribute that holds the values of ``as_extra`` until a filter unpacks them.
 _EXTRA = "_backwave_extra"
 
-#: Types whose text never needs quotes. To make that of a UUID takes longer than to look at all other values.
+#: Types that never need quotes. Skipping them saves ``str(uuid)``, which costs more than all other checks.
 _ONE_WORD = frozenset({UUID, int})
 
 
 def get_logger(part: str) -> logging.Logger:
     """Return the logger ``django_backwave.<part>``."""
     logger = logging.getLogger(f"django_backwave.{part}")
-    logger.addFilter(_add_attributes)  # first, so that they have no quotes
+    logger.addFilter(_add_attributes)  # runs first, so that the attributes get the unquoted values
     logger.addFilter(_quote_fields)
     return logger
 
 
 @lru_cache(maxsize=256)
 def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
-    """Log a warning that would otherwise be repeated for each job, once in this process."""
+    """Log a warning only once per process, where it would otherwise repeat for every job."""
     logger.warning(template, *args)
 
 
 def as_extra(**attributes: object) -> dict[str, object]:
-    """Return a log call's ``extra``. A plain one raises KeyError if a record factory sets the same name."""
+    """Build a log call's ``extra``. A plain dict raises KeyError if a record factory sets the same name."""
     return {_EXTRA: attributes}
 
 
@@ -68,30 +74,32 @@ def _add_attributes(record: logging.LogRecord) -> bool:
     action, positions = _attributes(str(record.msg))
     values = {"action": action, **vars(record).pop(_EXTRA, {})}
     if isinstance(record.args, tuple):
-        values |= {positions[at]: each for at, each in enumerate(record.args) if at in positions}
+        values |= {positions[index]: each for index, each in enumerate(record.args) if index in positions}
     for name, value in values.items():
-        # A record factory of the project's wins.
+        # Don't overwrite attributes that the project's own record factory has set.
         vars(record).setdefault(name, value if isinstance(value, int | float | None) else str(value))
     return True
 
 
 @lru_cache(maxsize=256)
 def _attributes(template: str) -> tuple[Any, dict[int, str]]:
-    """Return a template's action unless that is an argument, and the attribute for each such position."""
+    """Return a template's literal action, if any, and a map from argument positions to attribute names."""
     fields = _VALUE.findall(template)
     names = {"action": "action"} | (_JOB_ATTRIBUTES if "job" in fields else {})
     fixed = _FIXED_ACTION.match(template)
-    return fixed and fixed[1], {at: names[field] for at, field in enumerate(fields) if field in names}
+    return fixed and fixed[1], {index: names[field] for index, field in enumerate(fields) if field in names}
 
 
 def _quote_fields(record: logging.LogRecord) -> bool:
     if record.args and isinstance(record.args, tuple):
         fields = _fields(str(record.msg))
-        record.args = tuple([quoted(each) if at in fields else each for at, each in enumerate(record.args)])
+        record.args = tuple(
+            [quoted(each) if index in fields else each for index, each in enumerate(record.args)]
+        )
     return True
 
 
 @lru_cache(maxsize=256)
 def _fields(template: str) -> set[int]:
-    """Return the positions of the arguments that are values of fields."""
-    return {at for at, each in enumerate(_PLACEHOLDER.findall(template)) if each == "=%s"}
+    """Return the positions of the arguments that fill a ``field=%s``."""
+    return {index for index, each in enumerate(_PLACEHOLDER.findall(template)) if each == "=%s"}

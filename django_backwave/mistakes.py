@@ -1,6 +1,6 @@
-"""Warns of a likely mistake at the moment when it does harm.
+"""Warns about likely mistakes in application code, at the moment when they have an effect.
 
-This is for what a release took and ran, and so can't be refused. Each warning names the job and the remedy.
+Earlier releases accepted such code, so it can't be refused. Each warning names the job and the remedy.
 """
 
 import os
@@ -20,11 +20,11 @@ in_tests = False
 #: The name of the job whose handler runs in this context.
 running: ContextVar[str] = ContextVar("backwave_running_job", default="")
 
-#: The mistakes that this process has logged.
+#: The mistakes that this process has already logged, so that each is logged only once.
 logged: set[Hashable] = set()
 _MOST_REMEMBERED = 10_000
 
-#: A warning points to the first frame outside of these folders, which is the application's line.
+#: A warning is attributed to the first stack frame outside these folders, which is the application's code.
 _NOT_THE_CALLER = tuple(
     folder + os.sep
     for package in ("django_backwave", "django", "django_tasks", "asgiref")
@@ -36,8 +36,8 @@ _NOT_THE_CALLER = tuple(
 def warn(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
     """Log a mistake in the application's code, and in tests also issue ``LikelyMistake``.
 
-    A test's filter may make that an exception, so call this before a write or after it, not in the middle.
-    The arguments are those of ``log``.
+    A test's warning filter may turn that into an exception, so don't call this in the middle of a write.
+    The arguments are the same as for ``log``.
     """
     log(kind, name, text, about=about)
     if in_tests:
@@ -45,13 +45,13 @@ def warn(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
 
 
 def log(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
-    """Only log a mistake, for the worker's own threads, in which nothing may raise.
+    """Log a mistake without issuing a warning. For the worker's own threads, which must not raise.
 
     Args:
-        kind: A word or two for the sort of mistake, such as ``failed_key``.
-        name: The job's name, or an empty string if the mistake concerns no single one.
-        text: Whole sentences that name the job, what happens to it, and the remedy. No arguments of a job.
-        about: A process logs one line for each ``kind``, ``name`` and ``about``, such as a job's id.
+        kind: A short identifier for the type of mistake, such as ``failed_key``.
+        name: The job name, or an empty string if the mistake is not about one job name.
+        text: Full sentences that name the job, the consequence and the remedy. Never include job arguments.
+        about: An extra deduplication key, such as a job id. Each ``(kind, name, about)`` is logged once.
     """
     if (kind, name, about) in logged:
         return

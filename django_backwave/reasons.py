@@ -1,4 +1,4 @@
-"""What ``why()`` answers. Pickles name this path. ``base/why_messages.py`` has the sentences."""
+"""The result types of ``why()``. Pickles refer to this module; the messages are in base/why_messages.py."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,10 +10,10 @@ from django_backwave.core.states import JobState
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reason:
-    """One cause. ``code`` and ``values`` are stable; ``text`` and ``remedy`` may change.
+    """One reason why a job doesn't run. ``code`` and ``values`` are stable; ``text`` and ``remedy`` aren't.
 
-    The value ``seconds`` is the time since the situation began, or the time that is left until the job is
-    due. A value that is unknown is None. ``until`` is in UTC.
+    ``values["seconds"]`` is the time since the situation began, or the time left until the job is due.
+    Unknown values are None. ``until`` is in UTC.
     """
 
     code: str
@@ -38,13 +38,13 @@ class Answer:
 
     @property
     def act(self) -> bool:
-        """Whether somebody has to act."""
+        """Whether any of the reasons needs a person's intervention."""
         return any(each.act for each in self.reasons)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleAnswer:
-    """Why a schedule makes no job now."""
+    """Why a schedule is not enqueueing a job now."""
 
     name: str
     database: str
@@ -53,5 +53,5 @@ class ScheduleAnswer:
 
     @property
     def act(self) -> bool:
-        """Whether somebody has to act."""
+        """Whether any of the reasons needs a person's intervention."""
         return any(each.act for each in self.reasons)

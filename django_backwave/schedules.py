@@ -115,7 +115,7 @@ def put(
 
 
 def remove(name: str, *, actor: str = "") -> bool:
-    """Remove a stored schedule, and return whether there was one. Jobs that it has made stay.
+    """Remove a stored schedule, and return whether it existed. Jobs that it has enqueued are kept.
 
     Args:
         name: The schedule's name.
@@ -135,7 +135,7 @@ def remove(name: str, *, actor: str = "") -> bool:
 def upcoming(
     when: str | timedelta, *, tz: str | tzinfo | None = None, count: int = 5, name: str | None = None
 ) -> list[datetime]:
-    """Return the next occurrences of a time, in its zone. Raises InvalidSchedule with a text for forms.
+    """Return the next occurrences of ``when``. Raises InvalidSchedule, with a message suitable for forms.
 
     Args:
         when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
@@ -153,7 +153,7 @@ def upcoming(
 
 
 def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None, actor: str = "") -> bool:
-    """Give a schedule another time, which outlasts deploys and ``put``. Return whether anything changed.
+    """Override a schedule's time, even across deploys and ``put``. Return whether anything changed.
 
     Args:
         name: The schedule's name.
@@ -178,7 +178,7 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
 
 
 def take_back(name: str, *, actor: str = "") -> bool:
-    """End an override, and return whether there was one.
+    """Remove the override of a schedule's time, and return whether there was one.
 
     Args:
         name: The schedule's name.
@@ -196,7 +196,7 @@ def take_back(name: str, *, actor: str = "") -> bool:
 
 
 def pause(name: str, *, actor: str = "") -> bool:
-    """Stop a schedule from making jobs. Return False if it was paused already.
+    """Stop a schedule from enqueueing jobs. Return False if it was already paused.
 
     Args:
         name: The schedule's name.
@@ -213,7 +213,7 @@ def pause(name: str, *, actor: str = "") -> bool:
 
 
 def resume(name: str, *, actor: str = "") -> bool:
-    """End a schedule's pause; the occurrences during it get no jobs. Return False if it was not paused.
+    """Resume a schedule, skipping the occurrences during its pause. Return False if it was not paused.
 
     Args:
         name: The schedule's name.
@@ -265,7 +265,7 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
 
 
 def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
-    """Return why a schedule makes no job now, and what to do about it.
+    """Return why a schedule is not enqueueing a job now, and what to do about it.
 
     Args:
         name: The schedule's name.
@@ -289,13 +289,13 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
             found.append(reason(wording, name=name, database=using))
         else:
             found[:] = on_sqlite(found, survey.at, using=using)
-    # The job in the way may repeat what was said of the schedule, such as that no worker is alive.
+    # Remove duplicates: the schedule and the job that blocks it may share a reason, such as "no worker".
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))
 
 
 def _found(name: str) -> tuple[Status, str]:
-    """Return a schedule to change, and its database. Raises ScheduleNotFound or ForeignTransaction."""
+    """Find a schedule and its database, for a write. Raises ScheduleNotFound or ForeignTransaction."""
     from django_backwave.store.operate import cross_shard
 
     if using := shard_of(name):
@@ -312,7 +312,7 @@ def _log_doubts(name: str, rule: ScheduleRule) -> None:
 
 
 def _registered(task: AnyTask | str) -> BackWaveTask:
-    """Return the task as workers know it: a row stores only its name."""
+    """Return the task as registered, which is what workers use: a stored schedule has only the job name."""
     discovery.discover_once()
     if isinstance(task, str):
         return storable(task)

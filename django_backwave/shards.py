@@ -1,4 +1,4 @@
-"""Which shard the code works on. ``client/placement.py`` chooses one for an enqueue, and finds a job's."""
+"""Tracks the current shard. ``client/placement.py`` chooses the shard of an enqueue, and locates jobs."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -11,7 +11,7 @@ from django_backwave.exceptions import InvalidShard
 def current_shard() -> str | None:
     """Return the shard of the innermost ``on_shard`` block, else that of this worker, else None.
 
-    A database router asks it, so that handlers find their rows.
+    Call it from a database router, so that a handler's queries go to the job's shard.
 
     Example:
         >>> class ShardRouter:
@@ -27,7 +27,7 @@ def current_shard() -> str | None:
 def on_shard(alias: str) -> AbstractContextManager[None]:
     """Choose the shard for enqueues, names and keys within a block, also in a coroutine.
 
-    A job's id is still found in any shard. Raises InvalidShard for an alias that has no jobs.
+    Lookups by job id still search all shards. Raises InvalidShard for an alias that can't hold jobs.
 
     Args:
         alias: An alias in ``BACKWAVE["SHARDS"]``, or that of the usual database.
@@ -41,7 +41,7 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
 
 
 class _Block(AbstractContextManager[None]):
-    """Refuses to be a decorator, which would end before a coroutine or a generator has begun."""
+    """A context manager that refuses use as a decorator, which would exit before a coroutine had started."""
 
     def __init__(self, block: AbstractContextManager[None]) -> None:
         self._block = block
@@ -57,7 +57,7 @@ class _Block(AbstractContextManager[None]):
 
 
 def checked(alias: object, what: str) -> str:
-    """Return an alias to which jobs can go. Raises InvalidShard."""
+    """Return the alias if it is a shard or the usual database. Otherwise raise InvalidShard."""
     if isinstance(alias, str) and (alias in conf.shards() or alias == conf.usual_database()):
         return alias
     raise InvalidShard(
@@ -68,7 +68,7 @@ def checked(alias: object, what: str) -> str:
 
 @contextmanager
 def in_database(alias: str | None) -> Iterator[None]:
-    """Take any alias for the jobs' database within a block. None changes nothing."""
+    """Use an alias as the jobs' database within a block, without validating it. None changes nothing."""
     token = conf.chosen.set(alias or conf.chosen.get())
     try:
         yield
@@ -78,7 +78,7 @@ def in_database(alias: str | None) -> Iterator[None]:
 
 @contextmanager
 def serving(alias: str | None) -> Iterator[None]:
-    """Be the worker of a shard within a block, in all threads. None changes nothing."""
+    """Set the shard that this worker serves, for all threads, within a block. None changes nothing."""
     before, conf.served = conf.served, alias or conf.served
     try:
         yield
@@ -87,6 +87,6 @@ def serving(alias: str | None) -> Iterator[None]:
 
 
 def known(alias: str | None) -> str | None:
-    """Return the alias that a result remembers: none without shards, or if jobs can't go there."""
+    """Return the alias for a result's ``database``: None without shards, or if the alias can't hold jobs."""
     shards = conf.shards()
     return alias if shards and alias and (alias in shards or alias == conf.usual_database()) else None

@@ -1,4 +1,4 @@
-"""Include these for metrics, health and ``{% backwave_progress %}``."""
+"""URL patterns for the metrics, the health check and ``{% backwave_progress %}``."""
 
 from django.urls import path
 
