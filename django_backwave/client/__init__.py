@@ -1,1 +1,1 @@
-"""What application code holds: jobs, their enqueue, their results, and what a handler is given."""
+"""The API for application code: defining jobs, enqueueing them, their results, and the handler's context."""

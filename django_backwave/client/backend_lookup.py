@@ -1,4 +1,4 @@
-"""Which backends in TASKS are ours, known by a mark: what they are made of need not be imported for that."""
+"""Finds the BackWave backends in TASKS. A marker class identifies them without importing ``backend.py``."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from django_backwave.compat import AnyTask, task_backends
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
 
-#: The backend of a job that names none: the first in TASKS that is ours, else one that needs no
-#: entry there and allows every queue.
+#: The backend alias of a job that names no backend. It resolves to the first BackWave backend in TASKS, or
+#: else to an implicit backend that allows every queue.
 OURS = "(backwave)"
 
 
 class Marked:
-    """The mark: ``BackWaveBackend`` has it, and so has whatever is derived from that."""
+    """A base class of ``BackWaveBackend``, by which that class and its subclasses are recognised."""
 
 
 def is_ours(backend: object) -> TypeGuard[BackWaveBackend]:
-    """Return whether a backend writes jobs."""
+    """Return whether a backend is a ``BackWaveBackend``."""
     return isinstance(backend, Marked)
 
 
 def first_of_ours() -> BackWaveBackend:
-    """Return the first backend in TASKS that is ours, else one that allows every queue."""
+    """Return the first BackWave backend in TASKS, or else an implicit backend that allows every queue."""
     return next(_all_of_ours(), None) or _implicit()
 
 
 def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
-    """Return the task's own backend if that is ours, else the first of ours.
+    """Return the task's backend if it is a BackWave backend, or else the default BackWave backend.
 
-    With a queue: the one that most likely wrote a job in it, which no row says: never an alias that does not
-    have the queue, while another one has it.
+    Rows don't record which backend wrote them. So if ``queue`` is given and that backend doesn't allow the
+    queue, a backend that lists the queue is preferred.
     """
     backend = task.get_backend()
     own = backend if is_ours(backend) else first_of_ours()
@@ -46,7 +46,7 @@ def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
 
 
 def by_alias(alias: str) -> BackWaveBackend:
-    """Return our backend of this alias; the first of ours if it has left the settings."""
+    """Return the BackWave backend with this alias, or the default backend if TASKS no longer has it."""
     if alias in task_backends.settings:
         backend = task_backends[alias]
         if is_ours(backend):
@@ -66,11 +66,11 @@ def _names_ours(path: str) -> bool:
     try:
         found = import_string(path)
     except Exception:
-        return False  # Django's own check reports what is wrong with it
+        return False  # Django's system check reports the broken path
     return isinstance(found, type) and issubclass(found, Marked)
 
 
 @cache
 def _implicit() -> BackWaveBackend:
-    # By name, as Django makes those that TASKS names.
+    # Imported by its dotted path, in the same way as Django loads the backends in TASKS.
     return cast("BackWaveBackend", import_string("django_backwave.BackWaveBackend")(OURS, {"QUEUES": []}))

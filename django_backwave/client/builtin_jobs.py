@@ -16,7 +16,7 @@ from django_backwave.store.enqueue import enqueue
 
 
 def builtin(name: str, queue: str, **options: Any) -> Callable[[Callable[..., Any]], BackWaveTask]:
-    """Make a job of a function that takes the context. The options must be in their checked form."""
+    """Define a built-in job, whose handler takes the context. The options are not validated or converted."""
 
     def define(function: Callable[..., Any]) -> BackWaveTask:
         task = BackWaveTask.unchecked(
@@ -29,7 +29,7 @@ def builtin(name: str, queue: str, **options: Any) -> Callable[[Callable[..., An
 
 
 def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
-    """Return a job with one argument of any size. Unless ``fields`` has its headers, the hooks give them."""
+    """Build a job with one argument, ignoring MAX_PAYLOAD. Headers come from ``fields`` or from the hooks."""
     if "headers" not in fields:
         fields["headers"] = hooks.headers_for(task)
     payload = encode_json({"args": [argument], "kwargs": {}})
@@ -42,7 +42,7 @@ def announce(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> Non
 
 
 def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
-    """Insert jobs in the caller's transaction on a database, and return when that was."""
+    """Insert jobs in the caller's transaction on a database, and return the time of the enqueue."""
     announce(jobs, enqueuing, using=using)
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)

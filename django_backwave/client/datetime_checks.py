@@ -18,7 +18,7 @@ from django_backwave.exceptions import InvalidJob, InvalidStep
 
 
 def end_of_wait(length: Any, now: datetime, what: str) -> datetime:
-    """Return when a sleep or a receive ends, in UTC; raise InvalidStep if ``length`` doesn't say."""
+    """Return when a sleep or a receive ends, in UTC. Raises InvalidStep if ``length`` is invalid."""
     if isinstance(length, datetime):
         try:
             return checked_instant(length, what)
@@ -33,10 +33,10 @@ def end_of_wait(length: Any, now: datetime, what: str) -> datetime:
 
 
 def instant_of(run_after: datetime | None, where: str) -> datetime | None:
-    """Return a run_after as an aware instant in UTC.
+    """Convert ``run_after`` to an aware datetime in UTC. Raises InvalidJob.
 
-    Under USE_TZ=False it must be naive, in TIME_ZONE. (That it must be aware otherwise is Django's
-    own rule for tasks, and checked there.) Raises InvalidJob.
+    With USE_TZ=False it must be naive, in TIME_ZONE. With USE_TZ=True it must be aware, which Django's own
+    task validation checks.
     """
     return None if run_after is None else _in_utc(run_after, f"run_after of {where}")
 
@@ -44,9 +44,9 @@ def instant_of(run_after: datetime | None, where: str) -> datetime | None:
 def expiry_of(
     expires: datetime | float | None, run_after: datetime | None, where: str
 ) -> datetime | float | None:
-    """Return an instant of expiry in UTC, and seconds from the enqueue on as they are.
+    """Convert ``expires`` to UTC if it is a datetime. A number of seconds is returned unchanged.
 
-    Raises InvalidJob if a job would expire before it is due; of seconds ``store.enqueue`` finds that out.
+    Raises InvalidJob if the job would expire before it is due. For seconds, ``store.enqueue`` checks that.
     """
     if not isinstance(expires, datetime):
         return expires
@@ -68,7 +68,7 @@ def check_run_after(run_after: Any, where: str) -> None:
 
 
 def check_expires(value: datetime, what: str) -> datetime:
-    """Return a datetime that says when a job expires; raise InvalidJob for one that says no instant."""
+    """Validate a datetime given as ``expires``, and return it unchanged. Raises InvalidJob."""
     if settings.USE_TZ and timezone.is_naive(value):
         raise InvalidJob(
             f"{what} must be an aware datetime, because USE_TZ is True; got {shown(value)}. "
@@ -79,7 +79,7 @@ def check_expires(value: datetime, what: str) -> datetime:
 
 
 def checked_instant(value: object, what: str) -> datetime:
-    """Return a datetime as an aware one in UTC. Raises TypeError or ValueError."""
+    """Validate a datetime, and convert it to an aware datetime in UTC. Raises TypeError or ValueError."""
     if not isinstance(value, datetime):
         raise TypeError(f"{what} must be a datetime, got {shown(value)}.")
     if settings.USE_TZ and timezone.is_naive(value):

@@ -1,4 +1,4 @@
-"""``Step``: a word in ``@job(steps=...)`` with options of its own."""
+"""Defines ``Step``, an entry in ``@job(steps=...)`` with its own options, and validates that list."""
 
 from datetime import timedelta
 from typing import Any, Self
@@ -11,14 +11,14 @@ from django_backwave.exceptions import InvalidJob
 
 
 class Step(str):
-    """Declares a step with a timeout or attempts of its own. It equals its word.
+    """Declares a step with its own timeout or ``max_attempts``. It is a string, equal to ``word``.
 
     If the last attempt of such a step times out or crashes, the handler gets StepFailed.
 
     Args:
         word: The step's name, without a suffix.
         timeout: Seconds or a timedelta for which its function may run, within the job's own timeout.
-        max_attempts: How many failures make it fail for good. Default: the job's.
+        max_attempts: How many failures make the step fail permanently. Default: the job's.
 
     Example:
         >>> @job(takes_context=True, steps=["charge", Step("ship", timeout=30, max_attempts=3)])
@@ -52,7 +52,7 @@ class Step(str):
 
 
 def as_steps(value: Any, what: str) -> tuple[str, ...]:
-    """Return the ``steps`` of ``@job``. Only a word with options stays a Step. Raises InvalidJob."""
+    """Validate the ``steps`` of ``@job``. A Step without options becomes a string. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
         raise InvalidJob(
             f'{what} must be a list or tuple of words, got {shown(value)}. For example: ["charge", "ship"].'

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def checked(task: BackWaveTask, delay: timedelta) -> timedelta | None:
-    """Return a delay as a task keeps it: None if the job is due immediately. Raises InvalidJob."""
+    """Validate a timedelta given as ``run_after``. Return None unless it is positive. Raises InvalidJob."""
     what = f"run_after of {task.module_path}"
     if task.json_only:
         raise InvalidJob(
@@ -32,7 +32,7 @@ def checked(task: BackWaveTask, delay: timedelta) -> timedelta | None:
 def due_time_added(
     task: BackWaveTask, jobs: Sequence[NewJob], *, using: str
 ) -> tuple[BackWaveTask, list[NewJob]]:
-    """Return a task with a delay, and its jobs, with the time at which that delay ends if it begins now."""
+    """Return copies of a task and its jobs whose ``run_after`` is the database's time plus the delay."""
     from django_backwave.store.database import clock, transactions  # this module may load before the models
 
     delay = task.run_after_delay or timedelta()

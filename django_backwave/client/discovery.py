@@ -1,6 +1,6 @@
-"""Where handlers are found: by importing modules that code and settings name, never rows.
+"""Finds handlers by importing modules. Module names come from code and settings, never from the database.
 
-These are ``jobs`` and ``tasks`` of every installed app, and the modules in ``BACKWAVE["MODULES"]``.
+The modules are ``jobs`` and ``tasks`` of every installed app, and those listed in ``BACKWAVE["MODULES"]``.
 """
 
 import threading
@@ -22,7 +22,7 @@ from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.compat import Task
 from django_backwave.logs import get_logger
 
-logger = get_logger("results")  # whoever reads a result hears of it
+logger = get_logger("results")  # discovery logs only when it fails while a result is being read
 
 #: The modules of an app that may define handlers.
 APP_MODULES = ("jobs", "tasks")
@@ -31,7 +31,7 @@ APP_MODULES = ("jobs", "tasks")
 BUILTIN = ("django_backwave.client.outbox", "django_backwave.amqp.sending", "django_backwave.amqp.sequences")
 
 _lock = threading.RLock()
-_done_for: list[str] | None = None  # the modules that ``discover_once`` has been through
+_done_for: list[str] | None = None  # the modules that ``discover_once`` last imported
 
 
 def discover(*, builtin: bool = True) -> list[str]:
@@ -48,7 +48,7 @@ def discover(*, builtin: bool = True) -> list[str]:
 
 
 def discover_once() -> None:
-    """Discover, unless it has been done in this process for the very same modules."""
+    """Run discovery, unless this process has already done so for the same list of modules."""
     global _done_for
     with _lock:
         names = module_names()
@@ -58,7 +58,7 @@ def discover_once() -> None:
 
 
 def discover_if_possible() -> None:
-    """Discover once, and go on without a module that fails. The system checks report it."""
+    """Run discovery once, ignoring an import error. The system checks report such errors."""
     with suppress(ImportError):
         discover_once()
 
@@ -89,7 +89,7 @@ def module_names() -> list[str]:
 
 def _app_modules() -> Iterator[str]:
     for config in apps.get_app_configs():
-        if config.module is None or config.name == "django_backwave":  # our own `jobs` is no such module
+        if config.module is None or config.name == "django_backwave":  # its `jobs` module has no handlers
             continue
         for name in APP_MODULES:
             if module_has_submodule(config.module, name):
@@ -100,7 +100,7 @@ def _load(name: str) -> None:
     try:
         module = import_module(name)
         if name == CELERY:
-            module.register()  # each time, because any module that was imported since may have added tasks
+            module.register()  # on every discovery, because newly imported modules may have added tasks
         _register_plain_tasks(module)
     except Exception as error:
         what = f"The module {name!r}, which may define jobs,"
@@ -112,20 +112,20 @@ def _load(name: str) -> None:
 
 
 def files_at_fault(error: BaseException) -> list[str]:
-    """Return the files in which an error, such as that of a failed import, may have to be mended."""
+    """Return the source files in an error's traceback, and the file of a SyntaxError."""
     files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
     return [*files, error.filename] if isinstance(error, SyntaxError) and error.filename else files
 
 
 def _register_plain_tasks(module: ModuleType) -> None:
-    """Take up tasks made for other backends: ``using(backend=...)`` may send them to ours."""
+    """Register tasks defined for other backends, because ``using(backend=...)`` can turn them into jobs."""
     for value in list(vars(module).values()):
         if isinstance(value, Task) and not isinstance(value, BackWaveTask):
             registry.register(adopt(value))
 
 
 def task_of(name: str) -> BackWaveTask:
-    """Return the task of a stored name, or a stand-in for one whose function is gone."""
+    """Return the task for a stored job name, or a placeholder task if its handler no longer exists."""
     task = registry.resolve(name)
     if task is None:
         try:

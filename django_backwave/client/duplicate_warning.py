@@ -1,4 +1,4 @@
-"""Warns of an enqueue that makes no job, although the job of its key won't do its work."""
+"""Warns when an enqueue is deduplicated against an existing job that won't do the requested work."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
 
 
 def warn(task: AnyTask, job: NewJob, landed: EnqueueResult, found: JobResult) -> None:
-    """Warn if an enqueue was answered with a job that was given up, or is another tenant's.
+    """Warn if an enqueue returned an existing job that is a dead letter, or belongs to another tenant.
 
-    Whoever has cancelled or discarded a job, as ``discard_on`` does, has decided about its work.
+    Cancelled and discarded jobs cause no warning, because a person or ``discard_on`` ended them on purpose.
     """
     if job.intent is None or landed.admission is not Admission.RETURN:
         return
-    nothing = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
+    prefix = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
     if found.state in GIVEN_UP:
         text = (
-            f"{nothing}, which is {found.state.label}. {_remedy(task, job.intent.window, found)} If such a "
+            f"{prefix}, which is {found.state.label}. {_remedy(task, job.intent.window, found)} If such a "
             "job should just end, list its error in discard_on."
         )
         mistakes.warn("failed_key", job.name, text, about=found.id)
     elif other := _other_tenant(job, found):
-        mistakes.warn("shared_key", job.name, f"{nothing}, {other}", about=found.id)
+        mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=found.id)
 
 
 def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
@@ -51,11 +51,11 @@ def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
 
 
 def _other_tenant(job: NewJob, found: JobResult) -> str:
-    """With django-tenants, return why the key's job is another tenant's, going by the schema's header."""
+    """Return a warning's text if the job's headers name another django-tenants schema, else ""."""
     if job.headers and (schema := getattr(connection, "schema_name", None)):
         rows = Job.objects.using(found.handle._using()).filter(pk=found.id)
-        theirs = rows.values_list("headers", flat=True).first() or {}
-        if any(own == schema != theirs.get(name, own) for name, own in decode_json(job.headers).items()):
+        existing = rows.values_list("headers", flat=True).first() or {}
+        if any(own == schema != existing.get(name, own) for name, own in decode_json(job.headers).items()):
             return (
                 f"which is for another tenant than {schema!r}. Put the schema's name into the key, or "
                 "enqueue work that tenants share in the public schema."

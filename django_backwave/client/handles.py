@@ -21,10 +21,10 @@ from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
 
-#: The version of what a text of a handle says.
+#: The format version of a serialised handle.
 VERSION = 1
 
-#: Sets these signatures apart from all others that the project makes with the same key.
+#: Separates these signatures from all others that the project makes with the same SECRET_KEY.
 SALT = "django_backwave.handle"
 
 _READ: dict[str, Any] = {
@@ -38,17 +38,17 @@ _READ: dict[str, Any] = {
 
 
 def restore(self: Any, state: list[Any]) -> None:
-    """Unpickle a result or a handle. One of an earlier release lacks the last fields, which get None."""
+    """Unpickle a result or a handle. Trailing fields that an older release's pickle lacks are set to None."""
     for each, value in zip(fields(self), chain(state, repeat(None)), strict=False):
         object.__setattr__(self, each.name, value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JobHandle:
-    """One generation of a job: its id decides, and so a newer generation of the same key is another one.
+    """A reference to one job by its id. A newer generation of the same key has a different handle.
 
-    ``key``, ``generation`` and ``schema`` are None where the job has none. ``queue`` and ``name`` are those
-    that it was enqueued with. Two handles of one job are equal. A result gives it as ``result.handle``.
+    ``key``, ``generation`` and ``schema`` are None if the job has none. ``queue`` and ``name`` are the values
+    at the time of the enqueue. Two handles of the same job are equal. Get a handle from ``result.handle``.
     ``database`` is the job's shard, and None in a project without shards.
     """
 
@@ -71,7 +71,7 @@ class JobHandle:
         return f"{self.id} {self.name}{generation}"
 
     def dumps(self) -> str:
-        """Return the handle as text for ``loads``: signed JSON, fit for an URL, and not encrypted."""
+        """Serialise the handle for ``loads``, as signed JSON that is URL-safe but not encrypted."""
         values = asdict(self)
         if self.database is None:
             del values["database"]
@@ -79,10 +79,10 @@ class JobHandle:
 
     @classmethod
     def loads(cls, text: str) -> JobHandle:
-        """Return the handle that ``dumps`` has written, here or in another process of this project.
+        """Return the handle that ``dumps`` serialised, in this or another process of the project.
 
-        Raises InvalidHandle for a text that was changed, cut or signed with another SECRET_KEY, and for one
-        of a version that this release does not know.
+        Raises InvalidHandle if the string was changed, truncated or signed with another SECRET_KEY, or if
+        this release does not know its version.
         """
         if not isinstance(text, str):
             raise InvalidHandle(f"A handle is read from the text that dumps() returned, got {shown(text)}.")
@@ -96,11 +96,11 @@ class JobHandle:
         return cls(**_checked(values))
 
     def _using(self) -> str:
-        """Return the job's database; for a job that no shard has, the jobs' database."""
+        """Return the alias of the job's database, or of the jobs' database if no shard has the job."""
         return placement.of_job(UUID(self.id), self.database) or jobs_database()
 
     def _arrived(self) -> JobHandle:
-        """Return the handle of the job that a key has led to, if this one was made for an outbox."""
+        """For a keyed enqueue through an outbox, return the handle of the job that the key resolved to."""
         if self.key is None or self.generation is not None:
             return self
         from django_backwave.store.reads.outbox import led_to
@@ -127,11 +127,11 @@ class JobHandle:
         return result
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until the job has ended well, and return its output: that of this generation, and no other.
+        """Wait until this job has succeeded, and return its output. Newer generations are ignored.
 
-        ``timeout``: seconds or a timedelta, None forever. A failure that will be tried again ends no wait.
+        ``timeout``: seconds or a timedelta; None waits forever. The wait continues across retries.
         Raises CannotWait while a transaction is open, JobFailed, JobCancelled, JobPruned, SchemaMismatch, and
-        WaitTimeout while the job goes on.
+        WaitTimeout if the job is still unfinished after ``timeout``.
         """
         from django_backwave.client import waits
 
@@ -145,7 +145,7 @@ class JobHandle:
 
 
 def _checked(values: Any) -> dict[str, Any]:
-    """Return what a signed text says, as fields of a handle; another release may have written it."""
+    """Validate a deserialised handle, which another release may have written, and return its fields."""
     version = values.get("version") if isinstance(values, dict) else None
     if version != VERSION:
         raise InvalidHandle(

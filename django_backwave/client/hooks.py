@@ -1,4 +1,4 @@
-"""The project's own code around ours: ``ON_ENQUEUE`` gives headers, ``AROUND`` surrounds each handler."""
+"""Runs the project's hooks: ``ON_ENQUEUE`` supplies a job's headers, and ``AROUND`` wraps each handler."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from django_backwave.exceptions import InvalidJob
 if TYPE_CHECKING:
     from django_backwave.client.context import JobContext
 
-#: For an ``ON_ENQUEUE`` hook: how many jobs get the headers that it returns.
+#: Tells an ``ON_ENQUEUE`` hook how many jobs will get the headers that it returns.
 batch_size = ContextVar("batch_size", default=1)
 
 
@@ -33,7 +33,7 @@ class Hook:
         self._function = function
 
     def __call__(self, argument: Any) -> Any:
-        """Return what the function makes of a task or a context."""
+        """Call the hook with a task (``ON_ENQUEUE``) or a context (``AROUND``)."""
         return self._function(argument)
 
 
@@ -46,11 +46,11 @@ def around() -> tuple[Hook, ...]:
 
 
 def load_shipped() -> None:
-    """Import the ``AROUND`` hooks of this package and none of the project's, for a supervisor.
+    """Import only the ``AROUND`` hooks from ``django_backwave.contrib``. A supervisor calls this.
 
-    Sentry's reports the jobs that a dead child has taken with it.
+    The supervisor needs the Sentry hook, which reports the jobs that were running in a worker that died.
     """
-    with suppress(Exception):  # the children say what is wrong with the setting
+    with suppress(Exception):  # the worker processes report an invalid setting
         for path in conf.value("AROUND"):
             if path.startswith("django_backwave.contrib."):
                 import_string(path)
@@ -67,7 +67,7 @@ def _hooks(key: str) -> tuple[Hook, ...]:
 
 @lru_cache(maxsize=32)
 def _resolved(key: str, paths: tuple[str, ...]) -> tuple[Hook, ...]:
-    """Import hooks, once per process: other settings have other paths, and so another entry."""
+    """Import hooks once per process. The paths are in the cache key, so a changed setting takes effect."""
     return tuple(Hook(path, _imported(key, path)) for path in paths)
 
 
@@ -81,14 +81,14 @@ def _imported(key: str, path: str) -> Callable[..., Any]:
     return found  # type: ignore[no-any-return]
 
 
-#: If it is set, it gets the queue of each job that is enqueued in this context.
+#: When set, collects the queue name of every job that is enqueued in this context.
 queues_used: ContextVar[set[str] | None] = ContextVar("backwave_queues_used", default=None)
 
 
 def headers_for(task: AnyTask, count: int = 1) -> str | None:
-    """Ask the ``ON_ENQUEUE`` hooks for the headers of jobs of a task, as JSON text; None: there are none.
+    """Run the ``ON_ENQUEUE`` hooks for a task, and return the headers as JSON, or None if there are none.
 
-    Where two hooks give the same name the later one wins. Raises InvalidJob, which names the hook.
+    If two hooks set the same header, the later hook wins. Raises InvalidJob, which names the hook.
     """
     if (used := queues_used.get()) is not None:
         used.add(task.queue_name)
@@ -148,7 +148,7 @@ def made(hook: Hook, context: JobContext) -> Any:
 
 
 def refuse_asynchronous(manager: Any, hook: Hook) -> None:
-    """Raise TypeError for what only a coroutine can enter."""
+    """Raise TypeError if a context manager supports only ``async with``."""
     if not hasattr(manager, "__enter__"):
         raise TypeError(
             f"The hook {hook.path!r} in BACKWAVE['AROUND'] returned an asynchronous context manager, which "
@@ -158,7 +158,7 @@ def refuse_asynchronous(manager: Any, hook: Hook) -> None:
 
 @contextmanager
 def noting(hook: Hook) -> Iterator[None]:
-    """Note on what a hook raises within the block whose it is, and that the handler has not begun."""
+    """Add a note to any exception in the block, which names the hook and says the handler had not started."""
     try:
         yield
     except BaseException as error:

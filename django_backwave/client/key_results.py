@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 #: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
 WRITTEN = (Admission.NEW, Admission.REPLACE)
 
-#: The condition that each on_conflict sets for the existing generation.
+#: For error messages: the condition that each ``on_conflict`` requires of the existing generation.
 _ADMITTED = {"new_generation": "is settled", "replace": "has never started"}
 
 
@@ -38,33 +38,33 @@ def results_of(
     read: bool = False,
     using: str,
 ) -> list[JobResult]:
-    """Return the result of the generation to which each enqueue has led.
+    """Return the result of the new or existing job for each keyed enqueue.
 
-    ``read``: also those that are new may have come further already.
+    ``read``: read the rows of new jobs too, because their state may already have changed.
     """
-    read = read or bool(new[0].after or new[0].sequence)  # only the row says whether it waits
+    read = read or bool(new[0].after or new[0].sequence)  # only the row shows whether such a job is waiting
     # A later call of the same batch may have replaced a new job.
-    existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
-    # A single enqueue has mostly read its job already.
+    existing = {outcome.job_id for outcome in landed if read or outcome.admission is not Admission.NEW}
+    # A single enqueue has usually read its job's row already.
     rows = lookups.records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
     if existing - rows.keys():
         rows = lookups.find_all(existing, using=using)
     found = []
-    for job, end in zip(new, landed, strict=True):
-        created = end.admission is Admission.NEW
-        if end.key is not None and job.intent is not None:
-            job = job._replace(intent=job.intent._replace(key=end.key))
-        if end.job_id in rows:
-            found.append(results.of_row(rows[end.job_id], backend, created=created))
+    for job, outcome in zip(new, landed, strict=True):
+        created = outcome.admission is Admission.NEW
+        if outcome.key is not None and job.intent is not None:
+            job = job._replace(intent=job.intent._replace(key=outcome.key))
+        if outcome.job_id in rows:
+            found.append(results.of_row(rows[outcome.job_id], backend, created=created))
         elif created and not read:
-            own = job._replace(generation=end.generation)
+            own = job._replace(generation=outcome.generation)
             found.append(
-                results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias, using=using)[0]
+                results.Enqueued(task, [own], outcome.enqueued_at, backend=backend.alias, using=using)[0]
             )
         else:
-            if end.settled_as is None and pruned_outcomes.succeeded([end.job_id], using=using):
-                end = end._replace(settled_as=JobState.SUCCEEDED)
-            found.append(results.of_pruned(job, end, backend=backend.alias, using=using))
+            if outcome.settled_as is None and pruned_outcomes.succeeded([outcome.job_id], using=using):
+                outcome = outcome._replace(settled_as=JobState.SUCCEEDED)
+            found.append(results.of_pruned(job, outcome, backend=backend.alias, using=using))
         results.give_receipt(found[-1], receipt)
     return found
 
@@ -72,7 +72,7 @@ def results_of(
 def conflict(
     backend: BackWaveBackend, task: AnyTask, new: Sequence[NewJob], refused: Refused, *, using: str
 ) -> KeyConflict:
-    """Return why a key does not admit an enqueue."""
+    """Build the exception that explains why a key refused an enqueue."""
     job, landed = new[refused.number], refused.landed
     where = f"Key {shown(job.key)} of queue {job.queue!r}"
     asked = "" if job.intent is None else job.intent.on_conflict.value
@@ -109,7 +109,7 @@ def conflict(
 
 
 def busy(backend: BackWaveBackend, job_id: str, *, using: str) -> KeyBusy:
-    """Return why a job cannot be sent back. Raises TaskResultDoesNotExist if it has been pruned meanwhile."""
+    """Build the KeyBusy error for a refused requeue. Raises TaskResultDoesNotExist if the job was pruned."""
     job = backend.get_result(placement.located(job_id, using))
     row = generations.unfinished(job.task.queue_name, job.key or "", using=using)
     other = job if row is None else backend.get_result(placement.located(str(row.pk), using))

@@ -18,30 +18,30 @@ from django_backwave.logs import warn_once
 
 
 def check_name(name: Any, where: str) -> str:
-    """Return a job name that its column can hold; raise InvalidJob for any other."""
+    """Validate and return a job name. Raises InvalidJob."""
     return checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
 
 
 def check_done(done: object) -> bool | None:
-    """Return what a discard says of the work. A text such as "no" must not let the children run."""
+    """Validate the ``done`` of a discard. A truthy string such as "no" must not let the children run."""
     if done is None or isinstance(done, bool):
         return done
     raise InvalidJob(f"done must be True, False or None, got {shown(done)}. Put any text into note.")
 
 
 def check_note(note: Any) -> str:
-    """Return an operator's note that its column can hold; raise InvalidJob for any other."""
+    """Validate and return an operator's note. Raises InvalidJob."""
     remedy = "Write a sentence, or name a ticket."
     return "" if note is None or note == "" else checked_word(note, "The note", NOTE_LENGTH, remedy)
 
 
 def check_mark(name: Any) -> str:
-    """Return a mark's name that its column can hold; raise InvalidJob for any other."""
+    """Validate and return the name given to ``context.once()``. Raises InvalidJob."""
     return checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
 
 
 def check_step_word(word: Any, what: str) -> str:
-    """Return a word that ``steps`` can declare; raise InvalidJob for any other."""
+    """Validate and return an entry of ``@job(steps=...)``. Raises InvalidJob."""
     text = checked_word(word, what, STEP_LENGTH, 'For example: "approved".')
     if ":" in text or "/" in text:
         raise InvalidJob(
@@ -52,7 +52,7 @@ def check_step_word(word: Any, what: str) -> str:
 
 
 def check_step_name(name: Any, what: str) -> str:
-    """Return a name that a step's mark can hold; raise InvalidStep for any other."""
+    """Validate and return a step's full name, which may have a suffix. Raises InvalidStep."""
     try:
         text = checked_word(name, f"The name of {what}", STEP_LENGTH, 'For example: "mail:1".')
     except InvalidJob as error:
@@ -63,23 +63,23 @@ def check_step_name(name: Any, what: str) -> str:
 
 
 def check_key(key: Any, what: str) -> str:
-    """Return a key that its column can hold; raise InvalidJob for any other."""
+    """Validate and return a unique key. Raises InvalidJob."""
     remedy = "If it is too long, hash it in a key function."
     return checked_word(key, what, KEY_LENGTH, remedy)
 
 
 def check_schema(name: Any, what: str) -> str:
-    """Return a schema's name that its column can hold; raise InvalidJob for any other."""
+    """Validate and return a schema name. Raises InvalidJob."""
     return checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
 
 
 def check_queue(name: Any, where: str) -> str:
-    """Return a queue name that its column can hold; raise InvalidJob for any other."""
+    """Validate and return a queue name. Raises InvalidJob."""
     return checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
 
 
 def check_new_queue(name: Any, where: str) -> str:
-    """Do what ``check_queue`` does, and warn of a name that people and ``--queue`` take for another."""
+    """Validate a queue name, and warn if it has characters that ``--queue`` would split at or trim."""
     queue = check_queue(name, where)
     if not is_plain_queue(queue):
         warn_once(
@@ -93,7 +93,7 @@ def check_new_queue(name: Any, where: str) -> str:
 
 
 def checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
-    """Return a plain string that a column of this length can hold; raise InvalidJob for any other."""
+    """Return a value as a plain string of 1 to ``longest`` storable characters, or raise InvalidJob."""
     if not issubclass(type(value), str):
         raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
     if not 0 < len(value) <= longest:

@@ -1,6 +1,7 @@
-"""The outbox: a job that is written beside the caller's rows, and delivered to the jobs' database (G18).
+"""The outbox: writes a job to the caller's database, and delivers it to the jobs' database later (G18).
 
-It is a prepared enqueue inside an ordinary job of the same id, so a repeated delivery makes no second job.
+A *delivery* is an ordinary job that carries a prepared enqueue and has the same id as the job to deliver.
+Repeating a delivery therefore never creates a second job.
 """
 
 from collections.abc import Sequence
@@ -48,11 +49,11 @@ from django_backwave.store.reads import outbox
 
 logger = get_logger("worker")
 
-#: How long after the enqueue a job can be delivered. It counts by the caller's clock: the jobs' database may
-#: be away.
+#: How long after the enqueue a job can still be delivered. Measured by the caller's clock, because the jobs'
+#: database may be unreachable.
 DELIVERABLE_FOR = timedelta(days=7)
 
-#: The most seconds between two tries while the jobs' database is away.
+#: The maximum delay between two delivery attempts while the jobs' database is unreachable.
 LONGEST_SNOOZE = 60.0
 
 
@@ -78,23 +79,23 @@ def enqueue(
     with dropping_lost(using):
         if jobs[0].after:
             will_write(using)
-        ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
-    bare = [each.id for each in jobs[0].after if not isinstance(each, ParentInShard)]
-    find_shard.refuse(jobs[0].name, bare, using=to)
-    after = tuple(map(Parent, ahead))
-    carriers = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
+        outstanding = outbox.outstanding([each.id for each in jobs[0].after], using=using)
+    without_shard = [each.id for each in jobs[0].after if not isinstance(each, ParentInShard)]
+    find_shard.refuse(jobs[0].name, without_shard, using=to)
+    after = tuple(map(Parent, outstanding))
+    deliveries = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
     if intent or after:
-        enqueuing.sends(using, lambda: [of_plain(each, OURS, database=using) for each in carriers])
-        written_at = store.insert(carriers, jobs, using=using)
+        enqueuing.sends(using, lambda: [of_plain(each, OURS, database=using) for each in deliveries])
+        written_at = store.insert(deliveries, jobs, using=using)
     else:
-        written_at = insert(carriers, enqueuing, using=using)
+        written_at = insert(deliveries, enqueuing, using=using)
     receipt = enqueuing.receipt(jobs[0].id)
     return results.Enqueued(task, jobs, written_at, backend=backend, receipt=receipt, using=to)
 
 
 def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...], to: str | None) -> NewJob:
-    """Return a job's delivery. It needs those of its parents to succeed, whatever the job's ``if_failed``."""
-    job = job._replace(expires=job.expires_at(at))  # or its seconds would count from the delivery
+    """Build a job's delivery. It waits for its parents' deliveries to succeed, whatever ``if_failed`` is."""
+    job = job._replace(expires=job.expires_at(at))  # a relative expiry would count from the delivery
     prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR, database=to)
     return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
 
@@ -104,14 +105,14 @@ def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared = PreparedEnqueue.loads(text)
     home = prepared.database or usual_database()
-    if home not in job_databases():  # not given up at once: a deploy may be bringing the shard
+    if home not in job_databases():  # retried, because a deploy in progress may add the shard
         raise LookupError(
             f'The job is for {home!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
             "that shard again, or cancel this delivery and enqueue the job in another."
         )
     _wait_for_parents(prepared, context.database)
     try:
-        with unless_silent(home):  # or deliveries would take all slots of this shard's worker
+        with unless_silent(home):  # otherwise hanging deliveries could fill all of this worker's slots
             if outbox.carrier(prepared.job.id, using=home) is not None:
                 raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
             with shards.in_database(home):  # for the receivers of task_enqueued
@@ -130,24 +131,29 @@ def deliver(context: JobContext, text: str) -> str:
 
 
 def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
-    """Hold back a delivery that no latch has held: 0.2.0 wrote it, or before it could see its parent's."""
-    ahead = outbox.outstanding([each.id for each in prepared.job.after], using=using)
-    if not ahead or clock.read(using) > prepared.until:
+    """Snooze while the deliveries of the job's parents are outstanding.
+
+    A latch normally ensures that. There is none if release 0.2.0 wrote this delivery, or if the parent's
+    delivery was not yet visible when this one was written.
+    """
+    outstanding = outbox.outstanding([each.id for each in prepared.job.after], using=using)
+    if not outstanding or clock.read(using) > prepared.until:
         return
-    for id, state in ahead.items():
+    for id, state in outstanding.items():
         if state is JobState.CANCELLED:
             raise GiveUp(f"The delivery of its parent {id} was cancelled. Requeue that one, and then this.")
-    raise Snooze(LONGEST_SNOOZE if any(state.is_terminal for state in ahead.values()) else 1)
+    raise Snooze(LONGEST_SNOOZE if any(state.is_terminal for state in outstanding.values()) else 1)
 
 
 def _arriving(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJob:
-    """Return the job with the ids that its parents have got, and with the time of its call."""
+    """Return the job to enqueue, with its parents' final ids and the time of the original call."""
     job = prepared.job
     ids = outbox.all_led_to([each.id for each in job.after], using=home)
     job = job._replace(after=tuple(each._replace(id=ids[each.id]) for each in job.after))
     if job.intent is None:
         return job
-    # By its age, because the two databases' clocks may differ. In this order an error makes it seem later.
+    # The two databases' clocks may differ, so convert the time through the call's age. Reading the outbox's
+    # clock first means that any error makes the call seem later, never earlier.
     at = to_utc(context._claimed.enqueued_at)
     age = clock.read(context.database) - at
     call = Call(at, job.id, here=clock.read(home) - age, until=prepared.until)
@@ -157,5 +163,5 @@ def _arriving(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJ
 def _put_off(context: JobContext, home: str, error: Exception) -> NoReturn:
     line = "action=delivery_put_off job=%s database=%s error=%s: %s"
     logger.warning(line, context.job_id, home, type(error).__name__, one_line(error))
-    connections[home].close()  # it may lead to a server that a failover has left behind
+    connections[home].close()  # after a failover, the connection may still point to the old server
     raise Snooze(snooze_after(context.attempt, longest=LONGEST_SNOOZE, jitter=clock.chance())) from error

@@ -15,8 +15,8 @@ from django_backwave.exceptions import InvalidJob
 
 
 def as_parents(value: Any, what: str) -> tuple[Parent, ...]:
-    """Return the jobs that ``after`` names, each once. Raises InvalidJob."""
-    if hasattr(value, "as_parents"):  # what enqueue_many returns, without building each result
+    """Validate ``after``, and return its jobs without duplicates. Raises InvalidJob."""
+    if hasattr(value, "as_parents"):  # the return value of enqueue_many; this avoids building each result
         value = value.as_parents()
     is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
     given = list(islice(value, MOST_PARENTS + 1)) if is_many else [value]
@@ -61,7 +61,7 @@ def _advice(given: Any, whole: Any) -> str:
 
 
 def as_if_failed(value: Any, what: str) -> IfFailed:
-    """Return the option ``if_failed``. Raises InvalidJob."""
+    """Validate and return the ``if_failed`` option. Raises InvalidJob."""
     try:
         return IfFailed(value)
     except ValueError:
@@ -69,7 +69,7 @@ def as_if_failed(value: Any, what: str) -> IfFailed:
 
 
 def check_pairs(children: int, parents: int) -> None:
-    """Raise InvalidJob if one call would write too many latches. One parent may have any number."""
+    """Raise InvalidJob if one call would write too many latches. With a single parent there is no limit."""
     if parents > 1 and children * parents > MOST_PAIRS:
         raise InvalidJob(
             f"{children:,} jobs after {parents:,} others are {children * parents:,} pairs, and one call "

@@ -1,4 +1,4 @@
-"""Chooses the database of an enqueue, and finds that of a job. Without shards it is the jobs' database."""
+"""Chooses the database for an enqueue, and locates existing jobs. Without shards, there is only one."""
 
 from collections.abc import Collection, Iterable
 from contextlib import nullcontext
@@ -21,14 +21,14 @@ BATCH = 500
 
 
 class Located(str):
-    """A job's id with its database. It spares the search through a backend's methods, which take only ids."""
+    """A job id that carries its database, so that backend methods, which take only ids, needn't search."""
 
     __slots__ = ("database",)
     database: str
 
 
 def located(job_id: str, database: str | None) -> str:
-    """Return an id that tells its database, if that is known."""
+    """Attach a database alias to a job id. Without an alias, return the id unchanged."""
     if database is None:
         return job_id
     text = Located(job_id)
@@ -42,9 +42,9 @@ def for_enqueue(task: object) -> str:
         return shards.checked(named, "using(database=)")
     if (outbox := getattr(task, "outbox", None)) is None:
         return for_write()
-    if outbox in conf.shards():  # or a view and a handler would send it to different databases
+    if outbox in conf.shards():  # otherwise a view and a handler would choose different databases
         raise InvalidShard(f"The outbox {outbox!r} is a shard, so say where the job goes: add database=....")
-    return _home()  # the open transaction is that of the outbox
+    return _home()  # an open transaction belongs to the outbox, so it implies no shard
 
 
 def for_write() -> str:
@@ -55,7 +55,7 @@ def for_write() -> str:
 
 
 def for_name(what: str, otherwise: str | None = None) -> str:
-    """Return the shard in which a name or a key is meant. The usual database must not answer for all."""
+    """Return the shard for a lookup by name or key. Raises InvalidShard instead of guessing the shard."""
     if not conf.shards():
         return conf.jobs_database()
     chosen = implied() or (_home() if conf.served or conf.routed_shard() else otherwise)
@@ -63,9 +63,9 @@ def for_name(what: str, otherwise: str | None = None) -> str:
 
 
 def for_operation(using: str | None, what: str) -> str:
-    """Return the database of an operation without ids, which must not seem to hold for all shards.
+    """Return the database for an operation without job ids. With shards, the caller must name one.
 
-    The operation reads before it writes, so a transaction of the caller's takes SQLite's write lock here.
+    The operation reads before it writes, so on SQLite the caller's transaction takes the write lock here.
     """
     if using is None and conf.shards() and not conf.named_database():
         _refuse_unnamed(what)
@@ -88,16 +88,16 @@ def _home() -> str:
 
 
 def implied() -> str | None:
-    """Return the shard of a block, of the open transaction, or of the running ``on_commit`` callback."""
+    """Return the shard implied by ``on_shard()``, the open transaction, or a running ``on_commit`` hook."""
     if chosen := conf.chosen.get():
         return chosen
     aliases, known = conf.shards(), connections.all(initialized_only=True)
-    busy = [each.alias for each in known if caller_has_transaction(each) and each.alias in aliases]
+    in_transaction = [each.alias for each in known if caller_has_transaction(each) and each.alias in aliases]
     committed = next((alias for alias in calling_back() if alias in aliases), None)
-    candidates = list(dict.fromkeys([*busy, *filter(None, [committed])]))
+    candidates = list(dict.fromkeys([*in_transaction, *filter(None, [committed])]))
     if len(candidates) < 2:
         return next(iter(candidates), None)
-    if committed is None and (own := conf.served or conf.routed_shard()) in busy:
+    if committed is None and (own := conf.served or conf.routed_shard()) in in_transaction:
         return own
     if conf.value("ALLOW_SEPARATE_TRANSACTION"):
         return committed
@@ -109,10 +109,10 @@ def implied() -> str | None:
 
 
 def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
-    """Raise InvalidShard for an instance that the handler would save over a row of its own shard."""
+    """Raise InvalidShard for an instance that the handler would save over another row in its own shard."""
     from django_backwave.store.database.aliases import address_of  # this module may load before the models
 
-    # Any other alias may be a replica, whose rows are rightly saved elsewhere.
+    # Any other alias may be a replica, whose instances are correctly saved to a different database.
     writable = {*conf.job_databases(), DEFAULT_DB_ALIAS} - {using}
     for row in rows:
         if (own := row._state.db) is None or own not in writable:
@@ -133,58 +133,58 @@ def searched() -> list[str]:
 
 
 def in_view() -> list[str]:
-    """Return the databases of a test's helpers: the one that a block names, or else all."""
+    """Return the databases that test helpers work on: the one set by ``on_shard()``, or else all."""
     return [alias] if (alias := conf.chosen.get()) else searched()
 
 
 def of_job(job_id: UUID, remembered: object = None) -> str | None:
-    """Return the database that has a job or gets it from an outbox, or None.
+    """Return the database that has a job, or will receive it from an outbox. None if it is not found.
 
-    ``remembered`` is what its result or handle says.
+    ``remembered`` is the ``database`` of the job's result or handle.
     """
     if not conf.shards():
         return conf.jobs_database()
-    told = shards.known(remembered) if isinstance(remembered, str) else None
-    return told or next(iter(of_jobs([job_id])), None) or _delivered_to(job_id)
+    known = shards.known(remembered) if isinstance(remembered, str) else None
+    return known or next(iter(of_jobs([job_id])), None) or _delivered_to(job_id)
 
 
 def _delivered_to(job_id: UUID) -> str | None:
-    """Without this, a caller would fall back on the usual database, and take a delivery there for the job."""
+    """Return the target of the job's delivery, so that callers don't mistake the delivery for the job."""
     from django_backwave.store.latches import find_shard  # this module may load before the models
 
     return next((shards.known(there) for _, there in find_shard.find([job_id], searched())), None)
 
 
 def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
-    """Return the jobs that each database has, and ask no further once all are found.
+    """Group job ids by the database that has them. The search stops once all are found.
 
-    If one is not found and a shard is away, that shard's error is raised: the job may be there.
+    If a job is not found and a shard is unreachable, that shard's error is raised: the job may be there.
     """
     found: dict[str, list[UUID]] = {}
-    left, away = list(dict.fromkeys(job_ids)), list[Exception]()
+    remaining, errors = list(dict.fromkeys(job_ids)), list[Exception]()
     for alias in searched():
-        if not left:
+        if not remaining:
             break
         try:
-            there = _those_in(alias, left)
+            present = _those_in(alias, remaining)
         except (DatabaseError, InterfaceError) as error:
-            error.add_note(f"While looking for the job {left[0]} in the database {alias!r}.")
-            if caller_has_transaction(connections[alias]):  # it is broken now, and its owner must know
+            error.add_note(f"While looking for the job {remaining[0]} in the database {alias!r}.")
+            if caller_has_transaction(connections[alias]):  # the caller must learn that it is broken
                 raise
-            away.append(error)
+            errors.append(error)
             continue
-        if there:
-            found[alias] = [each for each in left if each in there]
-            left = [each for each in left if each not in there]
-    if left and away:
-        raise away[0]
+        if present:
+            found[alias] = [each for each in remaining if each in present]
+            remaining = [each for each in remaining if each not in present]
+    if remaining and errors:
+        raise errors[0]
     return found
 
 
 def _those_in(alias: str, job_ids: list[UUID]) -> set[UUID]:
     from django_backwave.models import Job  # this module may load before the models
 
-    # A delivery in an outbox has the id of its job.
+    # Exclude deliveries in an outbox, because they have the same id as the job that they deliver.
     jobs = Job.objects.using(alias).exclude(name=DELIVER).values_list("pk", flat=True)
     with nullcontext() if caller_has_transaction(connections[alias]) else unless_silent(alias):
         return {id for batch in batched(job_ids, BATCH) for id in jobs.filter(pk__in=batch)}

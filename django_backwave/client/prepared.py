@@ -27,24 +27,28 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.store.enqueue.prepared import Command
 
-#: Of the text that ``dumps`` writes.
+#: The format version of the JSON that ``dumps`` writes.
 VERSION = 1
 
-#: Seconds for which ``resolve`` waits, unless it is told otherwise.
+#: How many seconds ``resolve`` waits by default.
 RESOLVE_TIMEOUT = 10.0
 
-#: The longest that it can be told to wait, in seconds.
+#: The largest ``timeout`` that ``resolve`` accepts.
 LONGEST_TIMEOUT = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PreparedEnqueue:
-    """An enqueue that makes one job, however often and wherever it is repeated.
+    """An enqueue that creates exactly one job, however often and wherever it is repeated.
 
-    It can be pickled, and is text by ``dumps()``; that is not signed, so keep it where only your own code
-    writes. ``until``: the deadline, in UTC. ``plain``: it stands for an enqueue that was not prepared, whose
-    outcome is unknown. ``database``: where that enqueue wrote, if not in the jobs' database. ``of_block``:
-    the COMMIT of its ``atomic()`` block was lost.
+    It can be pickled, or serialised with ``dumps()``. That string is not signed, so store it where only your
+    own code can write.
+
+    Attributes:
+        until: The deadline, in UTC.
+        plain: Whether this represents an ordinary, unprepared enqueue whose outcome is unknown.
+        database: The database that the enqueue writes to, if it is not the usual jobs' database.
+        of_block: Whether the connection was lost during the COMMIT of the enclosing ``atomic()`` block.
     """
 
     job: NewJob
@@ -58,7 +62,7 @@ class PreparedEnqueue:
         return f"<PreparedEnqueue {self.id} {self.job_name}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the text."""
+        """Pickle the JSON from ``dumps()``."""
         return PreparedEnqueue.loads, (self.dumps(),)
 
     @property
@@ -73,15 +77,15 @@ class PreparedEnqueue:
 
     @property
     def deadline(self) -> datetime:
-        """Until when it can be enqueued, by the database's clock."""
+        """The time until which it can be enqueued, by the database's clock."""
         return for_users(self.until)
 
     def enqueue(self) -> JobResult:
-        """Enqueue it in the caller's transaction, unless that was done; return the result either way.
+        """Enqueue the job in the caller's transaction, unless that was already done, and return its result.
 
-        The result is of the same job, ``generation`` and ``created`` as at the first time. Raises
-        OperationExpired after the deadline if nothing is recorded, and whenever it was resolved as not
-        applied; OperationMismatch if its id was used for other work; and whatever an enqueue raises.
+        A repetition returns the same job, ``generation`` and ``created`` as the first call. Raises
+        OperationExpired if the deadline passed without an enqueue, or if ``resolve()`` found it not applied.
+        Raises OperationMismatch if its id was used for a different job, and the errors of a normal enqueue.
         """
         return by_alias(self.backend).enqueue_prepared(self)
 
@@ -90,11 +94,11 @@ class PreparedEnqueue:
         return await in_thread(self.enqueue)
 
     def resolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
-        """Return whether it was applied. If it was not, it never will be from now on.
+        """Return whether the enqueue was applied. If it was not, this call ensures that it never will be.
 
-        ``timeout``: for how long it waits, seconds or a timedelta, where an insert of it is still open in
-        somebody's transaction; then the answer is "unknown". Raises CannotResolve inside a transaction, and
-        database errors, which leave everything as unknown as it was.
+        ``timeout``: how long to wait, as seconds or a timedelta, if another transaction has inserted the job
+        but not yet committed. After that the answer is "unknown". Raises CannotResolve inside a transaction.
+        After a database error, the outcome is still unknown.
         """
         return by_alias(self.backend).resolve(self, _seconds(timeout))
 
@@ -103,7 +107,7 @@ class PreparedEnqueue:
         return await sync_to_async(self.resolve)(timeout=timeout)
 
     def dumps(self) -> str:
-        """Return it as JSON text."""
+        """Serialise the prepared enqueue as JSON, for ``loads``."""
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         rest |= {"database": self.database} if self.database else {}
         rest |= {"of_block": True} if self.of_block else {}
@@ -114,7 +118,7 @@ class PreparedEnqueue:
 
     @classmethod
     def loads(cls, text: str) -> PreparedEnqueue:
-        """Return what ``dumps`` has made text of. Raises InvalidJob for any other text."""
+        """Deserialise the output of ``dumps``. Raises InvalidJob for any other string."""
         try:
             document = decode_json(text)
             version, digest = document["version"], document["digest"]
@@ -127,12 +131,12 @@ class PreparedEnqueue:
                 database=document.get("database"),
                 of_block=bool(document.get("of_block")),
             )
-            whole = (version, digest) == (VERSION, prepared.digest)
+            is_intact = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:
             raise InvalidJob(
                 f"{shown(text)} is not a prepared enqueue. Pass the text that dumps() returned."
             ) from error
-        if not whole:
+        if not is_intact:
             raise InvalidJob(
                 f"{prepared!r} of version {shown(version)} was changed after dumps(), or is not of version "
                 f"{VERSION}. Prepare another one."
@@ -141,11 +145,11 @@ class PreparedEnqueue:
 
     @property
     def digest(self) -> str:
-        """A fingerprint of all that decides what is enqueued."""
+        """A SHA-256 hash of the job's fields, which detects a change to what is enqueued."""
         return hashlib.sha256(encode_json(to_json(self.job)).encode()).hexdigest()
 
     def command(self) -> Command:
-        """Return it as the store takes it."""
+        """Convert the prepared enqueue to the ``Command`` that the store executes."""
         from django_backwave.store.enqueue.prepared import Command
 
         known_until = self.until + timedelta(seconds=REMEMBERED)
@@ -155,10 +159,10 @@ class PreparedEnqueue:
 
 
 def of_plain(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
-    """Return a plain enqueue, whose outcome is unknown, as if it had been prepared.
+    """Wrap an ordinary enqueue whose outcome is unknown, so that it can be resolved or repeated.
 
-    A lost connection cannot be asked for the time: its deadline counts from when this host made the id. Until
-    then its job must still be there, if there is one.
+    The connection is lost, so the deadline counts from the timestamp in the job's id and not from the
+    database's clock. The deadline never exceeds the retention, so a committed job can't be pruned before it.
     """
     seconds = min(DEADLINE, DEADLINE if (kept := _kept()) is None else kept)
     until = made_at(job.id) + timedelta(seconds=seconds)
@@ -166,7 +170,7 @@ def of_plain(job: NewJob, backend: str, database: str | None = None) -> Prepared
 
 
 def _intent_extras(intent: Intent) -> dict[str, Any]:
-    """Return the fields that stand beside the job and outside its digest, so that older releases load it."""
+    """Return the key options that are serialised outside the digest, so that older releases can load it."""
     extras = {
         "owner": intent.owner,
         "write_aliases": intent.write_aliases,
@@ -185,7 +189,7 @@ def _with_extras(intent: Intent, document: dict[str, Any]) -> Intent:
 
 
 def _kept() -> float | None:
-    """Return for how many seconds a job is kept at least, after its end; None: forever."""
+    """Return the shortest time for which a finished job is kept, or None if jobs are kept forever."""
     ages = (conf.seconds_or_none("KEEP_DONE"), conf.seconds_or_none("KEEP_DEAD"))
     return min((age for age in ages if age is not None), default=None)
 

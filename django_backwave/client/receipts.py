@@ -43,7 +43,7 @@ class Receipt:
         return f"<Receipt {'pending' if self._is_pending else 'committed'}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle what is known: the copy learns of no commit that is pending now."""
+        """Pickle the current state. The copy of a pending receipt stays pending, even after the commit."""
         return _copy, (self._using, Confirmed.IN_TRANSACTION if self._is_pending else self._confirmed)
 
     @property
@@ -56,9 +56,9 @@ class Receipt:
     def confirmed(self) -> Confirmed:
         """Whether the enqueue is committed, and durably so.
 
-        "in_transaction": no commit is known. Outside a transaction, the receipt looks for the job first.
-        "committed_durable": with the database's settings, not even a power loss undoes the commit.
-        That says nothing of replicas, or of the disk's own cache. After Django's own ``atomic()``, ask before
+        "in_transaction": no commit is known. Outside a transaction, the receipt first queries for the job.
+        "committed_durable": with the database's settings, not even a power loss undoes the commit. This does
+        not cover replicas or the disk's own cache. After Django's own ``atomic()``, read this property before
         the job is pruned.
         """
         if self._is_pending and not self._finds_commit():
@@ -78,7 +78,7 @@ class Receipt:
         return self._note.committed
 
     async def aconfirmed(self) -> Confirmed:
-        """Return what ``confirmed`` says, in a coroutine, which must not ask a database itself."""
+        """The async version of ``confirmed``, which may query the database."""
         return await sync_to_async(lambda: self.confirmed)()
 
 
@@ -89,9 +89,9 @@ def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
 
 
 class Enqueuing:
-    """A block around an enqueue: each error that leaves it has a ``disposition``.
+    """A context manager around an enqueue, which sets ``disposition`` on every exception that leaves it.
 
-    One that may have been applied, for the connection was lost, is raised as EnqueueOutcomeUnknown.
+    If the connection was lost and the enqueue may have been applied, it raises EnqueueOutcomeUnknown instead.
     """
 
     __slots__ = ("_call", "_connection", "_pending", "_prepared", "_written")
@@ -102,18 +102,18 @@ class Enqueuing:
         self._prepared: Prepared = list
         self._call = _async_call.get()
         if self._call is not None:
-            _async_call.set(None)  # hooks and receivers may enqueue, too
+            _async_call.set(None)  # enqueues by hooks and receivers are not part of the async call
 
     def sends(self, using: str, prepared: Prepared) -> None:
         """Record the database and the enqueues that are about to be sent, for the receipt and for errors."""
         if self._call is not None:
             self._call.sends(prepared)
         self._connection, self._prepared = connections[using], prepared
-        # Ask before sending. If the connection is lost, it no longer shows that a transaction was open.
+        # Check before sending, because a lost connection no longer shows that a transaction was open.
         self._pending = needs_commit(self._connection)
 
     def receipt(self, written: UUID) -> Receipt:
-        """Return the receipt of what was sent. ``written``: a job or operation that proves the commit."""
+        """Record a successful write, and return its receipt. ``written``: an id that proves the commit."""
         self._written = True
         pending = self._pending and caller_has_transaction(self._connection)
         noted = note(self._connection, self._prepared) if pending else None
@@ -141,12 +141,12 @@ class Enqueuing:
         if self._pending and is_of_database(error) and in_doubt(error):
             return False  # a transaction whose connection is lost is never committed
         if self._pending and isinstance(error, TransactionManagementError):
-            return False  # neither is one that a receiver has broken
+            return False  # a transaction that a receiver has broken is never committed either
         return self._written or getattr(error, "disposition", None) is Disposition.UNKNOWN
 
 
 class _AsyncCall:
-    """An enqueue that a thread does for a coroutine. Either it is sent first, or it is cancelled first."""
+    """An enqueue that a thread runs for a coroutine. A lock decides whether sending or cancelling wins."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -160,7 +160,7 @@ class _AsyncCall:
             self._sent = prepared
 
     def cancel(self, error: Any) -> None:
-        """Stop the thread from sending, and put what it has already sent on the error."""
+        """Stop the thread from sending, and attach the enqueues that it already sent to the error."""
         with self._lock:
             self._cancelled = True
         error.prepared = self._sent()
@@ -172,7 +172,7 @@ _async_call: ContextVar[_AsyncCall | None] = ContextVar("backwave_async_call", d
 
 
 async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Enqueue from a coroutine. If that is cancelled, the error's ``prepared`` lists what was sent."""
+    """Run an enqueue in a thread. On cancellation, the CancelledError's ``prepared`` lists what was sent."""
     call = _AsyncCall()
 
     def enqueue() -> R:
@@ -194,7 +194,7 @@ class _Atomic(knowing):
 
     @property
     def using(self) -> str:
-        """The alias that was given, else the one of the jobs: as the settings say it when it is needed."""
+        """The given alias, or else the jobs' database, which is looked up on each use."""
         return self._alias or jobs_database()
 
     @using.setter

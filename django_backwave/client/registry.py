@@ -17,20 +17,20 @@ if TYPE_CHECKING:
 
 
 class Registry:
-    """The tasks by each of their names. Safe to use from any thread."""
+    """Maps job names and aliases to tasks. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # Replaced as a whole, so that readers need no lock.
+        # These dicts are replaced and never mutated, so that readers need no lock.
         self._tasks: dict[str, BackWaveTask] = {}
         self._builtin: dict[str, BackWaveTask] = {}
 
     def register(self, task: BackWaveTask) -> None:
-        """Take up a task under its job name and its aliases.
+        """Register a task under its job name and its aliases.
 
-        The same function again changes nothing; a new function at the same module path (the module
-        was reloaded) takes the place of the old one, under all its names. Raises DuplicateJobName,
-        and changes nothing, if another function has one of the names.
+        Registering the same function again changes nothing. A new function with the same module path, as
+        after a reload, replaces the old function under all its names. Raises DuplicateJobName, and changes
+        nothing, if another function has one of the names.
         """
         names = (task.job_name, *task.aliases)
         if all(name in self._tasks and self._tasks[name].func is task.func for name in names):
@@ -52,7 +52,7 @@ class Registry:
             self._tasks = tasks
 
     def register_builtin(self, task: BackWaveTask) -> None:
-        """Take up one of the package's own jobs. It resolves, but ``names`` and ``tasks`` leave it out."""
+        """Register a built-in job. ``resolve`` finds it, but ``names`` and ``tasks`` leave it out."""
         with self._lock:
             self._builtin = {**self._builtin, task.job_name: task}
 
@@ -70,7 +70,7 @@ class Registry:
         return sorted(self._tasks)
 
     def served_names(self) -> list[str]:
-        """Return every name that resolves, in order."""
+        """Return all job names and aliases, including those of built-in jobs, in order."""
         return sorted(self._tasks | self._builtin)
 
     def tasks(self) -> list[BackWaveTask]:
@@ -79,7 +79,7 @@ class Registry:
         return [tasks[name] for name in sorted(tasks)]
 
     def keeps(self) -> dict[str, float]:
-        """Return the ``keep`` of each job name and alias that has one."""
+        """Return the ``keep`` option in seconds, for each job name and alias that sets it."""
         return {name: task.keep for name, task in self._tasks.items() if task.keep is not None}
 
 
@@ -99,7 +99,7 @@ def binds(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str 
     return _misfit(task.func, bool(task.takes_context) + len(args), tuple(kwargs))
 
 
-@lru_cache(maxsize=1024)  # binding a call costs more than all else that is done for its job
+@lru_cache(maxsize=1024)  # binding a call costs more than the rest of the work for a job
 def _misfit(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]) -> str | None:
     args, kwargs = (None,) * by_position, dict.fromkeys(by_name)
     try:
@@ -110,14 +110,14 @@ def _misfit(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]
 
 
 def _fits_wrapper(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Whether a call fits a decorator under ``functools.wraps``, which may hand arguments in."""
+    """Whether a call fits the wrapper of a ``functools.wraps`` decorator, which may supply more arguments."""
     if not hasattr(func, "__wrapped__"):
         return False
     own = signature_of(func, follow_wrapped=False)
     try:
         own.bind(*args, **kwargs)
         if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own.parameters.values()):
-            _signature(func).bind_partial(*args, **kwargs)  # it passes everything on
+            _signature(func).bind_partial(*args, **kwargs)  # the wrapper forwards all its arguments
     except TypeError:
         return False
     return True
@@ -129,13 +129,13 @@ def is_async(task: AnyTask) -> bool:
 
 
 def signature(task: AnyTask) -> inspect.Signature:
-    """Return the signature of a task's calls: that of its function, the context left out."""
+    """Return the signature of a task's function, without the context parameter."""
     whole = _signature(task.func)
     return whole.replace(parameters=list(whole.parameters.values())[int(task.takes_context) :])
 
 
 def parameters(task: AnyTask) -> list[str]:
-    """Return the names of the parameters that a call gives one by one, the context left out."""
+    """Return the names of a task's parameters, without the context, ``*args`` and ``**kwargs``."""
     return [
         parameter.name
         for parameter in signature(task).parameters.values()
@@ -154,13 +154,13 @@ def bound(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict
 if sys.version_info >= (3, 14):
     import annotationlib
 
-    # Annotations may name what is imported for type checkers only.
+    # Annotations may use names that are imported only under TYPE_CHECKING.
     signature_of = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
 else:
     signature_of = inspect.signature
 
 
-# For each job these are asked, and `inspect` takes longer for each than we for all the rest.
+# These two are cached, because they are needed for every job and ``inspect`` is slow.
 _is_coroutine_function = lru_cache(maxsize=512)(inspect.iscoroutinefunction)
 
 

@@ -1,4 +1,4 @@
-"""The parents or the children of a job, read in slices."""
+"""The parents or the children of a job, read in batches."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.store.reads.lookups import Record
 
-#: Results that are read at once: 10,000 with large arguments and outputs would take gigabytes.
+#: Results read per query. Reading 10,000 with large arguments and outputs could take gigabytes.
 SLICE = 100
 
 
 class Relatives(Sequence["JobResult"]):
-    """Results in the order of their enqueues, or of ``after``. They are read on demand, and not kept."""
+    """A job's parents or children, in the order of enqueue or of ``after``. Results are read on demand."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Relatives(Sequence["JobResult"]):
         return f"<{self._side.name.lower()} of {self._job_id}>"
 
     def counts(self) -> Counter[JobState]:
-        """Return how many are in each state now, by one query that reads no arguments or outputs."""
+        """Count the jobs in each state, with one query that reads no arguments or outputs."""
         from django_backwave.store.reads import relatives
 
         return relatives.counts(self._job_id, self._side, using=self._using)
@@ -85,7 +85,7 @@ class Relatives(Sequence["JobResult"]):
 
         rows = lookups.find_all(ids, using=self._using)
         if self._side is Side.PARENTS and len(rows) < len(ids):
-            # To leave it out would make a sum over the outputs silently wrong.
+            # Skipping a pruned parent would silently falsify a sum over the parents' outputs.
             raise ParentPruned(
                 f"The job {min(set(ids) - rows.keys())}, a parent of {self._job_id}, has been pruned with "
                 "its output. counts() still knows how it ended."

@@ -1,6 +1,6 @@
-"""Chooses a job's shard by its instances too, and speaks up where it would run on another shard's rows.
+"""Chooses a job's shard from its model instances and parents, and warns if the choice looks wrong.
 
-``placement.py`` goes by where the caller is, which is all that a message or an operation has.
+``placement.py`` considers only the caller's context, which is all that a message or an operation has.
 """
 
 from collections.abc import Collection, Sequence
@@ -27,25 +27,25 @@ from django_backwave.store.database.transactions import will_write
 def for_job(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
     """Return the database of a job. Raises InvalidJob or ForeignTransaction.
 
-    ``parents_in`` is what ``of_parents`` has returned, so that a batch looks for its parents only once.
+    ``parents_in`` is the result of ``find_parents_shard``, passed in so that a batch looks it up only once.
     """
     if not conf.shards():
         return placement.for_enqueue(task)
-    own = adopt(task)
-    parents_in = of_parents(own) if parents_in is None else parents_in
-    rows = rows_in(own, call_in(job.payload)) if has_rows(job) else []
+    job_task = adopt(task)
+    parents_in = of_parents(job_task) if parents_in is None else parents_in
+    rows = rows_in(job_task, call_in(job.payload)) if has_rows(job) else []
     home = shard_of(rows)
-    if home and parents_in in (home, "") and _may_go_to(home, own):
+    if home and parents_in in (home, "") and _may_go_to(home, job_task):
         using = home
     else:
         using = placement.for_enqueue(task)
-        if parents_in not in (using, "") and not _shards_of(rows) and _follows(own, parents_in, using):
+        if parents_in not in (using, "") and not _shards_of(rows) and _follows(job_task, parents_in, using):
             using = parents_in
-    for parent in own.after:
-        if (there := _shard_of_parent(parent) or using) != using:
-            raise InvalidJob(in_another_shard(job.name, parent.id, there, using))
-    check_rows(own, rows, using)
-    if not (own.database or own.after or _shards_of(rows)):
+    for parent in job_task.after:
+        if (parent_shard := _shard_of_parent(parent) or using) != using:
+            raise InvalidJob(in_another_shard(job.name, parent.id, parent_shard, using))
+    check_rows(job_task, rows, using)
+    if not (job_task.database or job_task.after or _shards_of(rows)):
         check_chosen(job.name, using)
     return using
 
@@ -53,31 +53,32 @@ def for_job(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
 def of_parents(task: BackWaveTask) -> str:
     """Return the shard of a job's parents, or "" if it has none or their shard is not known.
 
-    Raises InvalidJob if they are in several. Bare ids are looked up only if the job is free to join them.
+    Raises InvalidJob if they are in several shards. Parents given as bare ids are looked up only if nothing
+    else determines the job's shard.
     """
     from django_backwave.store.latches import find_shard  # this module may load before the models
 
-    told = sorted(set(map(_shard_of_parent, task.after)) - {""})
-    if len(told) > 1:
+    known = sorted(set(map(_shard_of_parent, task.after)) - {""})
+    if len(known) > 1:
         raise InvalidJob(
-            f"{task.job_name} can't come after jobs in several shards, here {told[0]!r} and {told[1]!r}. "
+            f"{task.job_name} can't come after jobs in several shards, here {known[0]!r} and {known[1]!r}. "
             "Enqueue a job for each shard, or keep all of them in one with using(database=...)."
         )
-    if told or not task.after or task.database or conf.chosen.get() or (_busy() and not task.outbox):
-        return next(iter(told), "")
-    if task.outbox:  # the jobs' database may be away, and only a delivery tells where its job will be
+    if known or not task.after or task.database or conf.chosen.get() or (_busy() and not task.outbox):
+        return next(iter(known), "")
+    if task.outbox:  # search only the outbox: the jobs' database may be down, and a delivery names its target
         will_write(task.outbox)
     found = find_shard.find([task.after[0].id], [task.outbox] if task.outbox else placement.searched())
     return next((there for _, there in found), "")
 
 
 def has_rows(job: NewJob) -> bool:
-    """Whether there may be an instance among a job's arguments."""
+    """Whether a job's arguments may contain a model instance."""
     return ROW in job.payload
 
 
 def shard_of(rows: Sequence[Model]) -> str | None:
-    """Return the shard of these instances, if they have one and the same."""
+    """Return the shard of these instances, or None unless they belong to exactly one shard."""
     found = _shards_of(rows)
     return found.pop() if len(found) == 1 else None
 
@@ -100,7 +101,7 @@ def check_chosen(name: str, using: str) -> None:
     """Refuse or warn if a job goes to the usual database only because the caller is in no shard."""
     if using != conf.usual_database() or conf.named_database() or conf.routed_shard() or placement.implied():
         return
-    # A transaction there is no choice: a bare atomic() has it, whichever tenant the block is for.
+    # A transaction on the usual database doesn't count as a choice: a bare atomic() opens one for any tenant.
     if conf.value("REQUIRE_SHARD") or _has_tenants(using, tuple(conf.shards()), *map(type, router.routers)):
         _object(
             "no_shard",
@@ -114,7 +115,7 @@ def check_chosen(name: str, using: str) -> None:
 def _follows(task: BackWaveTask, there: str, using: str) -> bool:
     """Whether a job goes to its parents' shard instead of the usual database. If so, warn or refuse.
 
-    An instance may have sent a parent there. In 0.3 both jobs went to the usual database, and ran.
+    A model instance may have sent a parent to that shard. Release 0.3 ran both jobs in the usual database.
     """
     is_chosen = using in conf.shards() and (conf.served or conf.routed_shard() or placement.implied())
     if using != conf.usual_database() or is_chosen or not _may_go_to(there, task):
@@ -135,7 +136,7 @@ def _object(kind: str, name: str, text: str) -> None:
 
 
 def _may_go_to(home: str, task: BackWaveTask) -> bool:
-    """Whether no name or transaction holds a job elsewhere. A router or a worker's shard doesn't."""
+    """Whether a job may go to ``home``. Only an explicit database or an open transaction prevents that."""
     if task.database or conf.chosen.get():
         return False
     busy = _busy()
@@ -156,7 +157,7 @@ def _shards_of(rows: Sequence[Model]) -> set[str]:
 
 
 def _home(model: type[Model], alias: str) -> str | None:
-    """Return the shard of a row that was read from an alias. A model that all shards share has none."""
+    """Return the shard of an instance that was read from ``alias``; None if all shards share the model."""
     known = conf.job_databases()
     if alias not in known:
         primaries = [each for each in known if has_the_rows_of(alias, each)]
@@ -168,9 +169,9 @@ def _home(model: type[Model], alias: str) -> str | None:
     return None if others and all(_routed(model, each) == alias for each in others) else alias
 
 
-@lru_cache(maxsize=8)  # it asks the routers about every model, so their classes are in its key
+@lru_cache(maxsize=8)  # this queries the routers for every model; their classes are in the cache key
 def _has_tenants(usual: str, aliases: Collection[str], *routers: type) -> bool:
-    """Whether the handlers of the usual database find a table of a model that is sharded."""
+    """Whether any sharded model also has a table where the usual database's handlers would query it."""
     return any(
         any(_routed(model, each) == each for each in aliases if each != found)
         and router.allow_migrate_model(found, model)
@@ -180,7 +181,7 @@ def _has_tenants(usual: str, aliases: Collection[str], *routers: type) -> bool:
 
 
 def _routed(model: type[Model], shard: str, question: str = "db_for_write") -> str | None:
-    """Return where a query of a shard's handler goes."""
+    """Return the database to which the routers send a model's queries in a handler on this shard."""
     with shards.in_database(shard):
         try:
             return str(getattr(router, question)(model))

@@ -1,4 +1,4 @@
-"""What people try with a task: they mock its ``enqueue``, call it, or use another queue's method on it."""
+"""Lets tests mock a task's ``enqueue``, and gives clear errors for direct calls and Celery-style methods."""
 
 from collections.abc import Callable
 from dataclasses import FrozenInstanceError
@@ -19,7 +19,7 @@ _FOREIGN = {
 
 
 class _Patchable:
-    """A method that a test may replace. Patches go by the function, so ``using()`` doesn't escape them."""
+    """A descriptor for a method that tests may mock. Patches are per handler, so they survive ``using()``."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -32,7 +32,7 @@ class _Patchable:
         return getattr(super(Manners, owner if task is None else task), self._name)
 
     def patch(self, task: Any, value: Any) -> None:
-        """Replace the method. pytest's ``monkeypatch`` undoes that by setting what it found."""
+        """Replace the method. Setting the previous value, as ``monkeypatch`` does, undoes a patch."""
         patches = self._patches.setdefault(task.func, [])
         original = getattr(super(Manners, task), self._name)
         if value is original or (ismethod(value) and value == original):  # a mock would record ``==``
@@ -43,7 +43,7 @@ class _Patchable:
             patches.append(value)
 
     def undo(self, task: Any) -> None:
-        """Take back the last patch, as ``mock`` does by deleting it."""
+        """Remove the latest patch. ``mock`` triggers this by deleting the attribute."""
         del self._patches.get(task.func, [])[-1:]
 
 
@@ -51,7 +51,7 @@ _PATCHABLE = {name: _Patchable() for name in ("enqueue", "aenqueue")}
 
 
 class Manners:
-    """A base of our tasks. Type checkers see none of it, so they still report such calls."""
+    """A base class of ``BackWaveTask``. Type checkers don't see its methods, so they still flag misuse."""
 
     __slots__ = ()
 
@@ -60,27 +60,27 @@ class Manners:
         do_not_call_in_templates = True
 
         def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-            """Raise TypeError, which says what to write."""
+            """Raise a TypeError that points to ``enqueue()`` and ``call()``."""
             raise TypeError(
                 f"{self.module_path} is a job, and can't be called. Write {self.name}.enqueue(...) to let a "
                 f"worker run it, or {self.name}.call(...) to run its function here and now."
             )
 
-        # No call fits, so a mock with ``autospec`` refuses it too, and so does a check of signatures.
+        # No ordinary call matches this signature, so ``autospec`` mocks and signature checks reject it too.
         __call__.__signature__ = Signature(
             [Parameter("self", Parameter.POSITIONAL_ONLY), Parameter("use_enqueue", Parameter.KEYWORD_ONLY)]
         )
 
         def __getattr__(self, name: str) -> Any:
             if name not in _FOREIGN:
-                return object.__getattribute__(self, name)  # for Python's own error
+                return object.__getattribute__(self, name)  # raises the standard AttributeError
             raise AttributeError(
                 f"The job {self.module_path} has no {name}(). Write {self.name}.{_FOREIGN[name]}."
             )
 
 
 def allow_patches(frozen: Any) -> None:
-    """Let tests replace the enqueues of a frozen dataclass, which can't define these methods itself."""
+    """Make ``enqueue`` and ``aenqueue`` assignable on a frozen dataclass, which can't define __setattr__."""
 
     def patchable(name: str) -> _Patchable:
         if name not in _PATCHABLE:

@@ -1,7 +1,7 @@
-"""Waiting for the end of one generation of a job; ``JobHandle`` is what users call.
+"""Implements ``JobHandle.wait``, which blocks until a job has ended.
 
-On PostgreSQL the end is told by a notification, everywhere else it is found by looking, less and less often.
-How the time is spent is decided by ``core.waits``; here is what looks, listens and pauses.
+On PostgreSQL a notification signals the end. Other databases are polled at growing intervals.
+``core/wait_polling.py`` decides the timing, and this module does the polling, listening and sleeping.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ logger = get_logger("waiting")
 
 
 class Shell(NamedTuple):
-    """A wait's clock, its two ways to sleep, and its random numbers in [0, 1). Tests replace them."""
+    """The clock, sleep functions and random numbers in [0, 1) that a wait uses. Tests replace them."""
 
     monotonic: Callable[[], float] = clock.monotonic
     sleep: Callable[[float], object] = time.sleep
@@ -52,27 +52,27 @@ class Shell(NamedTuple):
 
 
 def wait(handle: JobHandle, timeout: float | timedelta | None, *, shell: Shell | None = None) -> Any:
-    """Do what ``JobHandle.wait`` says."""
-    with _Wait(handle, _seconds(timeout), shell or Shell()) as one:
-        one.begin()
-        while (result := one.look()) is None:
-            if one.tries_to_listen():
-                one.listen()
+    """Implement ``JobHandle.wait``."""
+    with _Wait(handle, _seconds(timeout), shell or Shell()) as waiter:
+        waiter.begin()
+        while (result := waiter.look()) is None:
+            if waiter.tries_to_listen():
+                waiter.listen()
             else:
-                one.pause()
+                waiter.pause()
         return result.output
 
 
 async def await_(handle: JobHandle, timeout: Any, *, shell: Shell | None = None) -> Any:
-    """Do what ``JobHandle.await_`` says: queries run where Django runs them, and pauses in the event loop."""
-    with _Wait(handle, _seconds(timeout), shell or Shell()) as one:
-        begin, look, listen = (sync_to_async(step) for step in (one.begin, one.look, one.listen))
+    """Implement ``JobHandle.await_``. Queries run through ``sync_to_async``, and pauses in the event loop."""
+    with _Wait(handle, _seconds(timeout), shell or Shell()) as waiter:
+        begin, poll, listen = (sync_to_async(step) for step in (waiter.begin, waiter.look, waiter.listen))
         await begin()
-        while (result := await look()) is None:
-            if one.tries_to_listen():
+        while (result := await poll()) is None:
+            if waiter.tries_to_listen():
                 await listen()
             else:
-                await one.apause()
+                await waiter.apause()
         return result.output
 
 
@@ -88,7 +88,7 @@ def _seconds(timeout: Any) -> float | None:
 
 
 class _Wait:
-    """One wait, with its polls and its listener."""
+    """The state of one wait for a job, including its notification listener."""
 
     def __init__(self, handle: JobHandle, timeout: float | None, shell: Shell) -> None:
         self._handle, self._timeout, self._shell = handle, timeout, shell
@@ -97,7 +97,7 @@ class _Wait:
         self._listener: result_waits.EndListener | None = None
         self._listening = False
         self._over = False
-        self._lock = threading.Lock()  # a listener that was begun in a thread may come when all is over
+        self._lock = threading.Lock()  # a thread may finish opening a listener after the wait was cancelled
         self._began = shell.monotonic()
 
     def __enter__(self) -> Self:
@@ -109,8 +109,8 @@ class _Wait:
             self._stop_listening()
 
     def begin(self) -> None:
-        """Raise CannotWait if the wait could never end."""
-        self._using = self._handle._using()  # not sooner: it may take queries, which a coroutine can't make
+        """Find the job's database and set up the polling. Raises CannotWait if the wait could never end."""
+        self._using = self._handle._using()  # not in __init__: it may query, which a coroutine can't do
         if caller_has_transaction(connections[self._using]):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "
@@ -133,7 +133,7 @@ class _Wait:
         self._pacing = Pacing(self._began, self._timeout, may_listen=self._alias is not None)
 
     def look(self) -> JobResult | None:
-        """Return the result of a job that has ended well, None if it has not ended.
+        """Poll the job once. Return its result if it has succeeded, or None if it is unfinished.
 
         Raises JobFailed, JobCancelled or JobPruned.
         """
@@ -142,7 +142,7 @@ class _Wait:
         return self._ended() if self._state.is_terminal else None
 
     def _through_outbox(self) -> JobState:
-        """Return the state of a job that was not found: it may be on its way, or have arrived just now."""
+        """Return the state of a job that was not found, but may be in an outbox or just delivered."""
         found = outbox.undelivered(self._id, to=self._using)
         if found and not found[1].job_state.is_terminal:
             return JobState.READY
@@ -171,7 +171,7 @@ class _Wait:
                 raise JobCancelled(message, self._handle, result)
             case JobState.DEAD_LETTERED | JobState.QUARANTINED:
                 raise JobFailed(message, self._handle, result)
-        return None  # somebody has sent it back just now
+        return None  # the job was requeued between the two reads
 
     def _pruned(self) -> JobPruned:
         latest, settled_as = _latest(self._handle, self._using)
@@ -185,7 +185,7 @@ class _Wait:
         return JobPruned(message, self._handle, latest, settled_as)
 
     def tries_to_listen(self) -> bool:
-        """Whether to listen now, and not to pause. Raises WaitTimeout if the time is up."""
+        """Whether to start listening now instead of pausing. Raises WaitTimeout if the time is up."""
         now = self._shell.monotonic()
         if self._pacing.is_over(now):
             raise WaitTimeout(
@@ -198,7 +198,7 @@ class _Wait:
         return not self._listening and self._pacing.tries_to_listen(now)
 
     def listen(self) -> None:
-        """Try to listen for the end; to be followed by a look, because it may just have come."""
+        """Try to listen for the job's end. Poll afterwards, because the job may have ended just before."""
         try:
             if self._listener is None:
                 self._take(result_waits.EndListener.lent(self._alias or self._using))
@@ -214,7 +214,7 @@ class _Wait:
                 self._listener = listener
 
     def pause(self) -> None:
-        """Pause until the next look."""
+        """Sleep until the next poll, or until a notification arrives."""
         seconds = self._next_pause()
         if self._listener is None or not self._listening:
             self._shell.sleep(seconds)
@@ -225,7 +225,7 @@ class _Wait:
             self._lost()
 
     async def apause(self) -> None:
-        """Pause until the next look, from a coroutine."""
+        """The async version of ``pause``."""
         seconds, listener = self._next_pause(), self._listener
         if listener is None or not self._listening:
             await self._shell.asleep(seconds)
@@ -247,12 +247,12 @@ class _Wait:
     def _hear(
         self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
     ) -> None:
-        """Set the event once there is something to look at."""
+        """Read pending notifications, and set ``heard`` if the job has ended or the connection has failed."""
         try:
             if listener.hears_of(self._id):
                 heard.set()
         except Exception:
-            # At once: the descriptor of a lost connection is free, and may soon be somebody else's.
+            # Remove the reader immediately: the lost connection's file descriptor may soon be reused.
             loop.remove_reader(listener)
             self._lost()
             heard.set()

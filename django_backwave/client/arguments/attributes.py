@@ -1,4 +1,4 @@
-"""Reads and writes what an object holds, past its properties, descriptors and ``__setattr__``."""
+"""Reads and writes an object's raw attributes, bypassing properties, descriptors and ``__setattr__``."""
 
 import functools
 import inspect
@@ -10,33 +10,33 @@ from django.utils import functional
 
 
 def held_by(value: Any) -> dict[str, Any]:
-    """Return what is in an object's slots and ``__dict__``."""
+    """Return the values in an object's slots and ``__dict__``."""
     held = {}
     for name, slot in _slots(type(value)).items():
-        with suppress(AttributeError):  # it is empty
+        with suppress(AttributeError):  # the slot is unset
             held[name] = slot.__get__(value)
-    with suppress(AttributeError):  # it has only slots
+    with suppress(AttributeError):  # the object has no __dict__
         held |= object.__getattribute__(value, "__dict__")
     return held
 
 
 def put(value: Any, name: str, content: Any) -> None:
-    """Write an attribute to where ``held_by`` finds it."""
+    """Write an attribute directly to the object's slot or ``__dict__``."""
     kind = type(value)
     if has_descriptor(kind, name) and (slot := _slots(kind).get(name)):
         slot.__set__(value, content)
     else:
-        with suppress(AttributeError):  # it has no place for it, which reading the attribute will show
+        with suppress(AttributeError):  # no __dict__; the caller notices when it reads the attribute back
             object.__getattribute__(value, "__dict__")[name] = content
 
 
 def has_descriptor(kind: type, name: str) -> bool:
-    """Whether a property, a slot or another data descriptor stands for an attribute."""
+    """Whether a class implements an attribute with a property, a slot or another data descriptor."""
     return inspect.isdatadescriptor(_in_class(kind, name))
 
 
 def is_incidental(kind: type, name: str) -> bool:
-    """Whether an attribute need not be stored: it is a cached property, or Python's or pydantic's own."""
+    """Whether an attribute need not be stored: it is a cached property, or has a dunder name."""
     is_cached = isinstance(_in_class(kind, name), functools.cached_property | functional.cached_property)
     return is_cached or (name.startswith("__") and name.endswith("__"))
 

@@ -1,7 +1,7 @@
-"""Gives a handler the member or the row that its annotation names, where the job has stored a plain value.
+"""Converts stored plain values to the enum members or model instances that a handler's annotations name.
 
-Choices are stored as their value. A primary key comes from a job that was enqueued before its handler began
-to take the instance.
+Choices are stored as their value. A primary key is stored in place of an instance if the job was enqueued
+before its handler was changed to take the instance.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from django_backwave.client.arguments.type_tags import Call, Tagged
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
-#: A recursive alias is followed this deep.
+#: The maximum depth to which a recursive type alias is followed.
 _DEEPEST = 8
 
-#: The places in a ``Shape`` of a list's items, and of a dict's keys and values. Others are named.
+#: The keys in ``Shape.inside`` for a list's items, and a dict's keys and values. TypedDict fields use names.
 _ITEM, _KEY, _VALUE = range(3)
 
 
 class Shape:
-    """The classes that an annotation allows for a value, and the shapes of what is inside that."""
+    """A parsed annotation: the classes that it allows for a value, and the shapes of the value's contents."""
 
     def __init__(self) -> None:
         self.kinds: set[type] = set()
@@ -50,12 +50,12 @@ class Shape:
 
     @property
     def is_list(self) -> bool:
-        """Whether what is inside are the items of a list."""
+        """Whether the annotation describes the items of a list."""
         return _ITEM in self.inside
 
     @property
     def is_dict(self) -> bool:
-        """Whether what is inside are the values of a dict."""
+        """Whether the annotation describes the contents of a dict."""
         return bool(self.inside.keys() - {_ITEM})
 
     @property
@@ -68,7 +68,7 @@ class Shape:
         return self.inside.get(key, self.inside.get(_VALUE, _ANY))
 
     def add(self, hint: Hint, depth: int = 0) -> Shape:
-        """Allow what an annotation names."""
+        """Merge an annotation into this shape, and return the shape."""
         value = _evaluated(hint)
         origin, hint = typing.get_origin(value), hint._replace(value=value)
         self.takes_none |= value in (None, type(None))
@@ -91,12 +91,12 @@ class Shape:
         return self
 
     def all_kinds(self, *, with_keys: bool = True) -> set[type]:
-        """Return its classes, with those inside it."""
+        """Return the classes that this shape and all nested shapes allow."""
         inside = (each for place, each in self.inside.items() if with_keys or place != _KEY)
         return self.kinds.union(*(each.all_kinds(with_keys=with_keys) for each in inside))
 
     def given(self, stored: Any, *, rows: bool = True) -> Any:
-        """Return a stored value with the members, and the references to ``rows``, that it stands for."""
+        """Convert a stored value to enum members, and with ``rows`` also primary keys to model references."""
         kind = type(stored)
         if kind is list:
             return [self.item.given(each, rows=rows) for each in stored]
@@ -123,15 +123,15 @@ def is_member_class(kind: type) -> bool:
 
 
 def is_concrete_model(kind: type) -> bool:
-    """Whether a class is a model with rows of its own."""
+    """Whether a class is a Django model that is not abstract."""
     return issubclass(kind, Model) and kind is not Model and not kind._meta.abstract
 
 
 def reads_rows(task: BackWaveTask) -> bool:
-    """Whether a primary key can stand for a row. A decorator may hand arguments in, or read the row."""
+    """Whether primary keys may be converted to instances. Not under a decorator, which may do that itself."""
     function = task.func
     while hasattr(function, "__wrapped__"):
-        # One that is made of a context manager, as ``transaction.atomic`` is, passes everything on.
+        # Decorators made from context managers, such as ``transaction.atomic``, forward arguments unchanged.
         if getattr(function, "__globals__", None) is not vars(contextlib):
             return False
         function = function.__wrapped__
@@ -145,7 +145,7 @@ def shapes_of(task: BackWaveTask) -> dict[str, Shape]:
 
 
 def as_annotated(task: BackWaveTask, call: Call) -> Call:
-    """Return a stored call with members, and with references to rows. It makes no query."""
+    """Convert a stored call's values to the annotated enum members and model references, without a query."""
     if task.json_only or not (shapes := _converting(task.job_name, task.func)):
         return call
     by_position, rest, by_name, others = shapes
@@ -156,7 +156,7 @@ def as_annotated(task: BackWaveTask, call: Call) -> Call:
 
 
 def renamed(task: BackWaveTask, call: Call) -> Call:
-    """Return a call that doesn't fit, with ``order`` for ``order_id`` if that parameter takes a model now."""
+    """Rename a keyword such as ``order_id`` to ``order``, if the handler now takes that model instance."""
     shapes = shapes_of(task) if reads_rows(task) and not task.json_only else {}
     takes_row = (name for name, shape in shapes.items() if any(map(is_concrete_model, shape.kinds)))
     names = {f"{name}_{end}": name for name in takes_row if name not in call.kwargs for end in ("id", "pk")}
@@ -164,9 +164,9 @@ def renamed(task: BackWaveTask, call: Call) -> Call:
     return call._replace(kwargs={new.get(name, name): value for name, value in call.kwargs.items()})
 
 
-@lru_cache(maxsize=1024)  # by the function too, which a reload replaces
+@lru_cache(maxsize=1024)  # the function is part of the cache key, because a reload replaces it
 def _converting(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Shape], Shape] | None:
-    """Return the shapes by position, of ``*args``, by name and of ``**kwargs``; None if none converts."""
+    """Return the shapes by position, of ``*args``, by name and of ``**kwargs``; None if nothing converts."""
     task = registry.resolve(name)
     shapes = {} if task is None else shapes_of(task)
     kinds = (kind for shape in shapes.values() for kind in shape.all_kinds())
@@ -180,13 +180,15 @@ def _converting(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Sha
         elif each.kind is each.VAR_KEYWORD:
             others = shape
         else:
-            by_position += [shape] if each.kind is not each.KEYWORD_ONLY else []
-            by_name |= {each.name: shape} if each.kind is not each.POSITIONAL_ONLY else {}
+            if each.kind is not each.KEYWORD_ONLY:
+                by_position.append(shape)
+            if each.kind is not each.POSITIONAL_ONLY:
+                by_name[each.name] = shape
     return by_position, rest, by_name, others
 
 
 def _member(kinds: set[type], stored: Any) -> Any:
-    """Return the one member that has this value, unless anything is allowed."""
+    """Return the only enum member with this value. Else, or if any type is allowed, return the value."""
     found = []
     for kind in () if kinds & {object, Any} else filter(is_member_class, kinds):
         with suppress(TypeError, ValueError):
@@ -223,12 +225,12 @@ def _evaluated(hint: Hint) -> Any:
 
 
 class _Names(dict[str, Any]):
-    """A module's names, and a guess at those that it imports only for type checkers."""
+    """A module's namespace, with guesses for the names that it imports only under TYPE_CHECKING."""
 
     def __missing__(self, name: str) -> Any:
         models = [each for each in apps.get_models() if each.__name__ == name]
-        theirs = [each for each in models if each._meta.app_label != "django_backwave"]
-        if len(theirs) == 1:
-            return theirs[0]
+        project_models = [each for each in models if each._meta.app_label != "django_backwave"]
+        if len(project_models) == 1:
+            return project_models[0]
         usual = (builtins, abc, typing, datetime, decimal, uuid)
         return next((vars(each)[name] for each in usual if name in vars(each)), object)

@@ -1,4 +1,4 @@
-"""Finds the classes that a job declares. A row names one by its bare name, so nothing is ever imported."""
+"""Finds the classes that a job declares. Payloads name classes without a module, so they cause no import."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
 
 class Declared:
-    """The classes that some annotations lead to, by name, and the names that could not be evaluated."""
+    """The classes reachable from some annotations, by name, and the names that could not be evaluated."""
 
     def __init__(self) -> None:
         self.classes: dict[str, set[type]] = {}
         self.unresolved: set[Unresolved] = set()
-        self._seen: dict[tuple[Any, ...], Hint] = {}  # holds the hints, so that their ids stay unique
+        self._seen: dict[tuple[Any, ...], Hint] = {}  # keeps the hints alive, so that their ids stay unique
 
     def add(self, hints: Iterable[Hint | Unresolved], *, exact: bool) -> None:
-        """Follow hints. Only ``exact`` ones declare a class that passes as JSON, such as choices."""
+        """Collect the classes in hints. Those that pass as JSON, such as choices, count only if ``exact``."""
         for hint in hints:
             if isinstance(hint, Unresolved):
                 self.unresolved.add(hint)
@@ -47,7 +47,7 @@ class Declared:
 
 
 def _identity(hint: Hint) -> Any:
-    """Return what tells hints apart. A recursive alias gives the same text again, in a new object."""
+    """Return a hint's deduplication key. A recursive alias repeats the same string in new objects."""
     text = getattr(hint.value, "__forward_arg__", hint.value)
     return (text, id(hint.owner)) if type(text) is str else id(hint.value)
 
@@ -76,19 +76,19 @@ def classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
     key = (inspect.unwrap(task.func), task.types)  # an error tracker may wrap it anew for each enqueue
     found = _known.get(key)
-    # A module that was still being imported at the last look may have the class by now.
+    # Retry unresolved names: their module may have been only partly imported at the last lookup.
     if found is None or (found.unresolved and name not in found.classes):
         found = _known[key] = declared_by(task)
     return found.classes.get(name, set())
 
 
 def kept_in_arguments(task: BackWaveTask) -> tuple[type, ...]:
-    """Return those of a job's ``types`` that count for its arguments, and not only for its steps."""
+    """Return the entries of a job's ``types`` that apply to its arguments, and not only to step results."""
     return tuple(kind for kind in task.types if kind is bytes or objects.is_declarable(kind))
 
 
 def as_types(value: Any, what: str) -> tuple[type, ...]:
-    """Return the ``types`` of ``@job``. Raises InvalidJob."""
+    """Validate and return the ``types`` option of ``@job``. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
         raise InvalidJob(f"{what} must be a list of classes, got {shown(value)}. For example: [Address].")
     for kind in value:

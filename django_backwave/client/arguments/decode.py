@@ -1,4 +1,4 @@
-"""Rebuilds the values for which tags stand. A row is input: nothing in it is trusted."""
+"""Decodes the type tags in stored arguments. A stored payload is treated as untrusted input."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
 
 
 def rebuilt(task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] = Reference.unread) -> Call:
-    """Return a call with values in place of its tags, without a query. Raises InvalidArguments."""
+    """Return a call with its type tags decoded, without a query. Raises InvalidArguments."""
     if not call.typed:
         return call
     reader = Reader(task, row_for)
@@ -35,7 +35,7 @@ def rows_in(task: BackWaveTask, call: Call) -> list[Model]:
 
 
 class Arguments:
-    """The arguments of an attempt. They are checked at once, and their rows are read later."""
+    """The arguments of an attempt. They are validated immediately; model instances are fetched later."""
 
     def __init__(self, task: BackWaveTask, call: Call) -> None:
         """Raise InvalidArguments if this code can't rebuild the call."""
@@ -49,7 +49,7 @@ class Arguments:
         return reference.unread()
 
     def read(self) -> Call:
-        """Return the call with its rows as they are now. Raises RowGone."""
+        """Fetch the model instances, and return the decoded call. Raises RowGone."""
         found = model_references.fetch(self.references, may_be_gone=self.may_be_gone)
         return rebuilt(self._task, self._call, found.__getitem__)
 
@@ -61,7 +61,7 @@ class Reader:
         self._task, self._row_for = task, row_for
 
     def value(self, stored: Any) -> Any:
-        """Return a stored value without its tags. Raises InvalidArguments."""
+        """Decode the type tags in a stored value. Raises InvalidArguments."""
         kind = type(stored)
         if kind is list:
             return [self.value(each) for each in stored]
@@ -75,7 +75,7 @@ class Reader:
             return self._tagged(stored)
         except InvalidArguments:
             raise
-        except Exception as error:  # defaults and hashes are the project's code
+        except Exception as error:  # default factories and __hash__ are project code, and may raise anything
             tag = shown(next(iter(stored), ""))
             raise InvalidArguments(f"The value with the tag {tag} cannot be rebuilt: {error}") from error
 

@@ -1,4 +1,4 @@
-"""Spells stored arguments for people. It reads no row and needs no class, so it works for any job."""
+"""Formats stored arguments for display. It needs no queries or classes, so it works for any job."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -11,13 +11,13 @@ WIDTH = 80
 
 
 def call_text(function: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return a call: on one line if it is short, and else with each argument on its own lines."""
+    """Format a call on one line if it is short, or else with one argument per line."""
     named = (f"{name}={value_text(value, wrap=True)}" for name, value in kwargs.items())
     return _enclosed(f"{function}(", [*(value_text(value, wrap=True) for value in args), *named], ")", True)
 
 
 def value_text(value: Any, *, wrap: bool = False) -> str:
-    """Return JSON with its tags spelled out: ``[date(2026-03-01), shop.Order(pk=7)]``."""
+    """Format a stored value with readable type tags: ``[date(2026-03-01), shop.Order(pk=7)]``."""
     if type(value) is Tagged and len(value) == 1 and (text := _tag_text(value, wrap)):
         return text
     if isinstance(value, list):
@@ -29,7 +29,7 @@ def value_text(value: Any, *, wrap: bool = False) -> str:
 
 
 def _tag_text(value: Tagged, wrap: bool) -> str | None:
-    """Return None for a damaged or unknown tag."""
+    """Format a type tag. Return None if it is damaged or unknown."""
     [(tag, content)] = value.items()
     match content:
         case [str(label), pk, *alias] if tag == ROW:
@@ -38,7 +38,7 @@ def _tag_text(value: Tagged, wrap: bool) -> str | None:
         case [str(name), str(member)] if tag == ENUM:
             return f"{name}.{member}" if member else f"{name}(0)"
         case [str(name), dict(fields), *more] if tag == OBJECT:
-            extra = more[-1] if more and type(more[-1]) is dict else {}  # of a pydantic model
+            extra = more[-1] if more and type(more[-1]) is dict else {}  # a pydantic model's extra fields
             items = [
                 f"{key}={value_text(each, wrap=wrap)}" for key, each in (*fields.items(), *extra.items())
             ]

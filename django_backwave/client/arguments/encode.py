@@ -1,7 +1,7 @@
-"""Turns a call into the text of a payload, or refuses it before any SQL.
+"""Encodes a call's arguments as a JSON payload, or refuses them before any SQL.
 
-What Django's tasks take as JSON is stored as they store it, unless the job's ``types`` names its class. Any
-other value, and everything inside it, is stored exactly or refused.
+Values that Django's tasks accept as JSON are stored in the same way as there, unless the job's ``types``
+lists their class. Any other value, including its contents, is stored with its exact type or refused.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ _JSON_REMEDY = (
     "str() of a Decimal, a UUID or a lazy string; or define the function with @job."
 )
 
-#: A few lists that share their items can stand for more values than any memory holds. So the writer counts
-#: ``_VALUE`` for each value and 1 for each character, and gives up at ``_ROOM`` times MAX_PAYLOAD. A value
-#: takes a byte at least, so no call that fits gets there.
-_VALUE, _ROOM = 8, 10
+#: A few lists that share their items can expand to more values than fit in memory, so the writer has a budget
+#: of ``_BUDGET_FACTOR`` times MAX_PAYLOAD. Each value costs ``_COST_PER_VALUE``, and each character costs 1.
+#: A value takes at least one byte of JSON, so a call within MAX_PAYLOAD never exhausts the budget.
+_VALUE = 8
+_ROOM = 10
 
 _SIMPLE = frozenset({str, int, float, bool, type(None)})
 
 
 class Encoded(NamedTuple):
-    """A call as it is stored. ``had_tags``: the caller gave tags, as in a result's ``args``."""
+    """An encoded call. ``had_tags``: the caller passed values with type tags, such as a result's ``args``."""
 
     text: str
     call: Call
@@ -58,7 +59,7 @@ def encode_call(
 ) -> Encoded:
     """Return the payload of a call.
 
-    ``most``: the bytes that it may have, as far as the caller has read the setting already.
+    ``most``: the value of MAX_PAYLOAD, if the caller has already read that setting.
 
     Raises InvalidArguments for a value that can't be stored, and InvalidJob above ``MAX_PAYLOAD`` bytes.
     """
@@ -74,11 +75,11 @@ def encode_call(
 
 
 class TooLarge(Exception):
-    """The call can't fit, whatever the rest of it is."""
+    """The arguments already exceed the size budget, so encoding stops early."""
 
 
 class Writer:
-    """Turns values into JSON with tags. ``typed``: it has written a tag."""
+    """Encodes values as JSON with type tags. ``typed`` is set once it has written a tag."""
 
     __slots__ = ("_kept", "_left", "_most", "_task", "had_tags", "typed")
 
@@ -92,7 +93,7 @@ class Writer:
         return self._loose(value, 0)
 
     def argument(self, place: int | str | None, value: Any) -> Any:
-        """Return an argument as JSON with tags. ``place`` is its position or name, None for a name itself."""
+        """Encode one argument. ``place`` is its position or name, or None to encode a keyword's name."""
         try:
             return self._key(value) if place is None else self._loose(value, 0)
         except (TooLarge, OverflowError):  # len() of a huge range overflows
@@ -116,7 +117,7 @@ class Writer:
         return self._unusual(value, depth)
 
     def _unusual(self, value: Any, depth: int) -> Any:
-        """Do what ``_loose`` does with a value that is not of JSON's own types."""
+        """Continue ``_encode_loosely`` for a value whose type is not a plain JSON type."""
         kind = type(value)
         if kind is Tagged:
             return self._given_tag(value, depth)
@@ -133,7 +134,7 @@ class Writer:
         return self._exact(value, depth)
 
     def _exact(self, value: Any, depth: int) -> Any:
-        """Write a value so that it comes back as it is."""
+        """Encode a value so that decoding restores its exact type."""
         kind = type(value)
         if kind in _SIMPLE:
             return self._simple(value)
@@ -141,7 +142,7 @@ class Writer:
             raise TypeError(f"Dict key that is not a plain string ({shown(odd[0])})")
         if kind is list or kind is dict:
             return self._container(value, depth, self._exact)
-        payload.check_depth(depth)  # a tag is a level too
+        payload.check_depth(depth)  # a type tag adds a level of nesting too
         self.typed = True
         return Tagged([self._tag(value, depth + 1)])
 
@@ -175,7 +176,7 @@ class Writer:
             raise TypeError(f"Two declared classes named {name} (of {modules}; rename one)")
 
     def _given_tag(self, value: Tagged, depth: int) -> Tagged:
-        """Copy a tag from a result or a schedule. Writing its value anew could change a row's database."""
+        """Copy a type tag from a result or a schedule. Re-encoding could change an instance's database."""
         if self._task.json_only:
             raise TypeError(f"Value of a job that is not plain JSON ({shown(value)})")
         self.typed = self.had_tags = True

@@ -23,7 +23,7 @@ from django_backwave.store.database.aliases import has_the_rows_of
 
 
 class Reference(NamedTuple):
-    """Says which row an argument is. A composite ``pk`` is a tuple. Without an ``alias`` routers decide."""
+    """Identifies a model instance. A composite ``pk`` is a tuple. If ``alias`` is empty, routers choose."""
 
     model: type[Model]
     pk: Any
@@ -41,32 +41,32 @@ class Reference(NamedTuple):
 
     @classmethod
     def read(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
-        """Return the reference in a tag. Raises LookupError or ValueError."""
+        """Build a reference from the content of a ``$row`` tag. Raises LookupError or ValueError."""
         try:
             model = apps.get_model(label)
         except (LookupError, ValueError):
             raise LookupError(f"no installed model is named {shown(label)}") from None
         if alias not in connections.settings:
             raise LookupError(f"DATABASES has no alias {shown(alias)}")
-        # The ORM would take True, 1.5 and "1" for the key 1.
+        # Compare strictly, because the ORM would accept True, 1.5 and "1" for the key 1.
         if None in _parts(model, pk) or repr(_normal(model, pk)) != repr(pk):
             raise ValueError(f"its primary key is not of the type that {label} has")
         return cls(model, pk, alias)
 
     @classmethod
     def by_primary_key(cls, model: type[Model], pk: Any) -> Reference:
-        """Return the reference for which a bare primary key stands. Raises ValueError."""
-        if isinstance(pk, float):  # the ORM would cut it off
+        """Build a reference from a bare primary key. Raises ValueError."""
+        if isinstance(pk, float):  # the ORM would truncate it to an integer
             raise ValueError(pk)
         return cls(model, _normal(model, pk), "")
 
     def content(self) -> list[Any]:
-        """Return what ``read`` takes."""
+        """Return the content of the reference's ``$row`` tag."""
         alias = [] if self.alias == DEFAULT_DB_ALIAS else [self.alias]
         return [self.model._meta.label, self.pk, *alias]
 
     def unread(self) -> Model:
-        """Return an instance whose other fields are deferred. No ``__init__`` runs: it might read them."""
+        """Return an instance with only its primary key. It skips ``__init__``, which may read fields."""
         row = self.model.__new__(self.model)
         row._state = ModelState()
         row._state.adding, row._state.db = False, self.alias
@@ -80,7 +80,8 @@ def fetch(
 ) -> dict[Reference, Model]:
     """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist.
 
-    A row that ``may_be_gone`` comes with only its primary key, and RowGone is raised at its other fields.
+    If a row is missing and ``may_be_gone``, its instance has only the primary key. Reading any other field
+    raises RowGone.
     """
     found: dict[Reference, Model] = {}
     for model, alias, group in _grouped(references):
@@ -97,7 +98,7 @@ def fetch(
 
 
 def missing(references: Iterable[Reference]) -> list[Reference]:
-    """Return those of the rows that are gone. If none is, that is one query for each model and database."""
+    """Return the references whose rows no longer exist. Normally one query per model and database."""
     gone = []
     for model, alias, group in _grouped(references):
         rows = model._base_manager.using(alias)
@@ -122,12 +123,12 @@ def _only_its_key(reference: Reference, alias: str) -> Model:
         )
 
     row = reference._replace(alias=alias).unread()
-    vars(row)["refresh_from_db"] = refresh_from_db  # which is how Django loads a deferred field
+    vars(row)["refresh_from_db"] = refresh_from_db  # Django calls this method to load a deferred field
     return row
 
 
 def _fetch_one(reference: Reference, alias: str) -> Model:
-    """Read a row whose key may be equal only for the database, as "abc" and "Abc" are for MySQL."""
+    """Fetch a row whose key may match only by the database's collation, as "abc" and "Abc" do on MySQL."""
     model, pk, _ = reference
     row: Model | None = model._base_manager.using(alias).filter(pk=reference.unread().pk).first()
     if row is not None:
@@ -139,18 +140,19 @@ def _fetch_one(reference: Reference, alias: str) -> Model:
 
 
 def owner_of(row: Model) -> str:
-    """Return an instance's model and database, as in ``shop.Order@eu``; nothing if its key tells it apart."""
+    """Return an instance's model and database, as in ``shop.Order@eu``; "" if its primary key is a UUID."""
     model: Any = row._meta.concrete_model
     if isinstance(_key_of(row), UUID):
         return ""
-    while getattr(model._meta.pk.remote_field, "parent_link", False):  # a child is the same row as its parent
+    # With multi-table inheritance, a child instance counts as the same row as its parent.
+    while getattr(model._meta.pk.remote_field, "parent_link", False):
         model = model._meta.pk.related_model._meta.concrete_model
     alias = alias_of(row)
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
 def write_alias_of(row: Model) -> str | None:
-    """Return the database to which the routers write an instance, or None if they don't say which it is."""
+    """Return the database to which the routers write an instance, or None if that is uncertain."""
     own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
     if for_writes is None:  # any other database could be a replica
         return own if own == DEFAULT_DB_ALIAS else None
@@ -161,8 +163,8 @@ def write_alias_of(row: Model) -> str | None:
     except Exception:
         # A router may probe its replicas. An enqueue reads no row, so their outage must not fail it.
         return None
-    # Routers that read from the primary or its mirror don't account for the row's database. The caller may
-    # have taken the row from another tenant, with ``using()``.
+    # If the routers read from the primary or its mirror, they don't explain the instance's database. The
+    # caller may have loaded the instance from another tenant, with ``using()``.
     is_unexplained = for_reads is not None and has_the_rows_of(for_reads, for_writes)
     involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
     return None if is_unexplained or involves_shard else for_writes
@@ -175,9 +177,9 @@ def _ask_routers(method: str, row: Model) -> str | None:
 
 
 def spelled_key(row: Model) -> Any:
-    """Return an instance's primary key for a job's key or lane: a custom field's own class as its text.
+    """Return an instance's primary key for use in a job's key or lane. Custom key classes become strings.
 
-    It starts from the stored form, because that is all that a worker has.
+    The value is derived from the stored form of the primary key, because a worker has only that form.
     """
     stored = _key_of(row)
     if row._meta.is_composite_pk:
@@ -219,17 +221,18 @@ def _normal_part(field: Any, part: Any) -> Any:
     if _is_custom(value):
         value = field.get_prep_value(value)
     if isinstance(value, datetime) and value.utcoffset() is not None:
-        return value.astimezone(UTC)  # in their own zone, the two times of a repeated hour are equal
+        return value.astimezone(UTC)  # in local time, both passes of a repeated DST hour compare equal
     if isinstance(value, memoryview):
         return bytes(value)
     return as_stored(value) if isinstance(value, str | int | float) else value
 
 
 def alias_of(row: Model) -> str:
-    """Return where a worker reads the row. It can't ask a router, which may go by the request's tenant.
+    """Return the database from which a worker will fetch an instance.
 
-    A replica may not have the row yet, so its primary is preferred. In any other database the same key is
-    another row. Raises ValueError if it could be either: routers allow relations in both cases.
+    It is decided at the enqueue, because routers may depend on the request's tenant. A replica may lag, so
+    its primary is used. In any other database the same key is a different row. Raises ValueError if the
+    instance's database could be either a replica or a separate database that allows relations.
     """
     own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
     if own is None or own == for_writes or has_the_rows_of(own, for_writes):

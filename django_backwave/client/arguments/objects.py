@@ -1,6 +1,7 @@
-"""Takes enums, dataclasses, named tuples and pydantic models apart, and puts them together again.
+"""Serialises and rebuilds enums, dataclasses, named tuples and pydantic models.
 
-No ``__init__``, ``__post_init__``, setter or validator runs: each has run once, and may change a value again.
+Rebuilding skips ``__init__``, ``__post_init__``, setters and validators: they have already run once, and
+could change a value a second time.
 pydantic is recognised by its attributes, and never imported.
 """
 
@@ -16,7 +17,7 @@ from typing import Any
 from django_backwave.client.arguments import attributes
 from django_backwave.client.payload import shown
 
-#: Makes the default of a field. None stands for a field that a stored object must have.
+#: A function that returns a field's default, or None if the field is required.
 type Default = Callable[[], Any] | None
 
 
@@ -44,7 +45,7 @@ def passes_as_json(kind: type) -> bool:
 
 
 def member_content(member: Enum) -> str:
-    """Return a member's name, or those of flags as ``READ|WRITE``. A new member shifts ``auto()`` values."""
+    """Return a member's name, or flags as ``READ|WRITE``. Values are not used: ``auto()`` can shift them."""
     kind = type(member)
     if isinstance(member, Flag):
         return _flag_names(member)
@@ -66,7 +67,7 @@ def _flag_names(flags: Flag) -> str:
 
 
 def member_of(kind: type[Enum], content: str) -> Enum:
-    """Undo ``member_content``. Raises LookupError."""
+    """Return the enum member or flags with a stored name. Raises LookupError."""
     if issubclass(kind, Flag):
         return reduce(or_, (_member(kind, name) for name in content.split("|") if content), kind(0))
     return _member(kind, content)
@@ -79,14 +80,14 @@ def _member[E: Enum](kind: type[E], name: str) -> E:
 
 
 def names_of(kind: Any) -> list[str]:
-    """Return the names of the fields of a class that is no enum."""
+    """Return the field names of a dataclass, named tuple or pydantic model."""
     if is_pydantic(kind):
         return list(kind.model_fields)
     return list(kind._fields) if is_named_tuple(kind) else [field.name for field in dataclasses.fields(kind)]
 
 
 def fields_of(kind: Any) -> dict[str, Default]:
-    """Return the fields of a class that is no enum, with their defaults."""
+    """Return the fields of a dataclass, named tuple or pydantic model, with their default factories."""
     if is_pydantic(kind):
         return {name: _plain_default(field, kind.model_config) for name, field in kind.model_fields.items()}
     if is_named_tuple(kind):
@@ -96,7 +97,7 @@ def fields_of(kind: Any) -> dict[str, Default]:
 
 
 def _plain_default(field: Any, config: Mapping[str, Any]) -> Default:
-    """Return the default of a pydantic field, unless only a validation could tell its value."""
+    """Return a pydantic field's default factory, or None if the default needs validation or other fields."""
     is_validated = (
         config.get("validate_default") if field.validate_default is None else field.validate_default
     )
@@ -129,12 +130,12 @@ def _dataclass_default(kind: type, field: dataclasses.Field[Any]) -> Default:
 
 
 def state_of(value: Any) -> list[Any]:
-    """Return what ``built`` takes after the class. Raises TypeError if that would lose something."""
+    """Return an object's state, as arguments for ``build_object``. Raises TypeError if data would be lost."""
     kind = type(value)
     state: list[Any] = [_fields_in(value)]
     if is_pydantic(kind):
         state += [sorted(value.model_fields_set), value.__pydantic_private__ or {}, value.model_extra or {}]
-    built(kind, *state)  # what a worker would not rebuild is refused now
+    built(kind, *state)  # fail at the enqueue if a worker could not rebuild the object
     return state
 
 
@@ -147,7 +148,8 @@ def _fields_in(value: Any) -> dict[str, Any]:
         raise TypeError(f"{kind.__qualname__} without a value for {', '.join(unset)} (set every field)")
     fields = {name: getattr(value, name) for name in names}
     for name, each in fields.items():
-        # Without a descriptor, a field that the object doesn't hold is a default in its class.
+        # Refuse a field that a descriptor converts or stores elsewhere. A field that the instance lacks and
+        # that has no descriptor is fine: its value is a default on the class.
         if held[name] is not each if name in held else attributes.has_descriptor(kind, name):
             raise _converted(kind, name)
     if more := [name for name in held if name not in fields and not attributes.is_incidental(kind, name)]:
@@ -176,7 +178,7 @@ def _blank(kind: type) -> Any:
 
 
 def built(kind: Any, fields: dict[str, Any], *more: Any) -> Any:
-    """Undo ``state_of``. A field that the class has got since then takes its default."""
+    """Rebuild an object from its stored state. A field added to the class since then gets its default."""
     if more and not is_pydantic(kind):
         raise TypeError(f"{kind.__qualname__} is no pydantic model")
     values = _completed(kind, fields)
@@ -235,7 +237,7 @@ def _built_model(kind: Any, values: dict[str, Any], given: Any, private: Any, ex
             "__pydantic_private__": private,
         }
     )
-    if private is not None:  # the __setstate__ of a RootModel drops them
+    if private is not None:  # RootModel.__setstate__ drops private attributes
         object.__setattr__(value, "__pydantic_private__", private)
     return value
 

@@ -1,4 +1,4 @@
-"""UUIDs, dates, times, durations, decimals and bytes, as the content of their tags and back."""
+"""Converts UUIDs, dates, times, durations, decimals and bytes to and from the content of their type tags."""
 
 from base64 import b64decode, b64encode
 from collections.abc import Callable
@@ -12,21 +12,21 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.client.payload import shown
 
-#: The thread's own context could change how a Decimal is spelled, or read a damaged one as NaN.
+#: A fixed context. The thread's context could change a Decimal's string, or parse an invalid one as NaN.
 _DECIMALS = Context(capitals=1)
 
 _zone_names = cache(available_timezones)
 
 
 class Scalar(NamedTuple):
-    """How the values of one class are stored."""
+    """The type tag of one scalar class, with the functions that encode and parse its values."""
 
     tag: str
     write: Callable[[Any], Any]
     parse: Callable[[Any], Any]
 
     def read(self, content: Any) -> Any:
-        """Return the value of a tag's content. Raises ValueError unless ``write`` gives just that content."""
+        """Parse a tag's content. Raises ValueError unless encoding the value gives the same content again."""
         with suppress(ArithmeticError, AttributeError, LookupError, OSError, TypeError, ValueError):
             value = self.parse(content)
             if self.write(value) == content:
@@ -35,9 +35,9 @@ class Scalar(NamedTuple):
 
 
 def _write_clock(value: datetime | time) -> Any:
-    """Return the ISO text, with the zone's name and the fold if there are any.
+    """Return the ISO 8601 string, in a list with the zone's name and ``fold`` if the value has either.
 
-    An offset would not do for a ZoneInfo: adding a day across a change of the clocks would go wrong.
+    An offset is not enough for a ZoneInfo: adding a day across a DST change would give the wrong time.
     """
     zone, name = value.tzinfo, None
     if type(zone) is ZoneInfo and _is_known(zone.key):
@@ -53,12 +53,12 @@ def _write_clock(value: datetime | time) -> Any:
 
 
 def _is_known(key: str | None) -> bool:
-    """Whether a zone is installed. ZoneInfo would make a path and a package's name of any text."""
+    """Whether a time zone is installed. Needed because ZoneInfo uses any key as a file or package path."""
     return key is not None and key.removeprefix("posix/").removeprefix("right/") in _zone_names()
 
 
 def _is_fixed(zone: tzinfo, value: datetime | time) -> bool:
-    """Whether another library's zone is just an offset, as pytz.utc is, and what pydantic parses."""
+    """Whether another library's tzinfo is a fixed offset, such as pytz.utc or one that pydantic parsed."""
     try:
         seasons = [datetime(2026, month, 1, tzinfo=zone).utcoffset() for month in (1, 7)]
         offsets = {zone.utcoffset(None), value.utcoffset(), *seasons}
@@ -82,7 +82,7 @@ def _parse_clock(kind: type[datetime | time], content: Any) -> datetime | time:
 _DATE = Scalar("$date", lambda value: value.isoformat(), date.fromisoformat)
 _DATETIME = Scalar("$datetime", _write_clock, lambda content: _parse_clock(datetime, content))
 
-#: By the path of the class, because freezegun replaces the classes themselves in every module.
+#: Keyed by the class's dotted path, because freezegun replaces the classes themselves in every module.
 _BY_PATH = {
     "builtins.bytes": Scalar("$bytes", lambda value: b64encode(value).decode(), b64decode),
     "datetime.date": _DATE,
@@ -103,5 +103,5 @@ BY_TAG = {scalar.tag: scalar for scalar in _BY_PATH.values()}
 
 
 def scalar_of(kind: type) -> Scalar | None:
-    """Return how exactly this class is stored. A subclass may hold more, so it gets None."""
+    """Return the ``Scalar`` for exactly this class. A subclass may hold extra state, so it gets None."""
     return _BY_PATH.get(f"{kind.__module__}.{kind.__qualname__}")

@@ -1,4 +1,4 @@
-"""Takes annotations apart, also those that are text and name what only type checkers import."""
+"""Splits annotations into their parts, including string annotations with TYPE_CHECKING-only names."""
 
 import ast
 import inspect
@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 
 class Hint(NamedTuple):
-    """An annotation or a part of one, and the function or class at which it stands."""
+    """An annotation or a part of one, with the function or class in which it is written."""
 
     value: Any
     owner: Any = None
 
     @property
     def module(self) -> str:
-        """The name of the module in which its text is evaluated."""
+        """The name of the module in which a string annotation is evaluated."""
         return str(getattr(self.value, "__forward_module__", None) or getattr(self.owner, "__module__", ""))
 
 
@@ -40,7 +40,7 @@ if sys.version_info >= (3, 14):
     def _annotations(owner: Any) -> dict[str, Any]:
         try:
             return annotationlib.get_annotations(owner)
-        except Exception:  # one of them can't be evaluated, and the others still count
+        except Exception:  # one annotation can't be evaluated; read all as strings to keep the others
             return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
 
 else:
@@ -52,11 +52,11 @@ def parts_of(hint: Hint) -> Iterator[Hint | Unresolved]:
     value = hint.value
     text = value.__forward_arg__ if isinstance(value, typing.ForwardRef) else value
     if isinstance(text, str) and not isinstance(text, Enum):
-        with suppress(SyntaxError, ValueError):  # an annotation may be any text
+        with suppress(SyntaxError, ValueError):  # a string annotation need not be valid Python
             yield from _evaluated(ast.parse(text.strip().removeprefix("*"), mode="eval").body, hint)
         return
     owner = value if isinstance(value, typing.TypeAliasType) else hint.owner
-    with suppress(Exception):  # aliases and bounds are evaluated only now
+    with suppress(Exception):  # type aliases and TypeVar bounds are evaluated lazily, and may raise here
         yield from (Hint(part, owner) for part in _inner(value))
 
 
@@ -76,7 +76,7 @@ def _inner(value: Any) -> list[Any]:
 
 
 def _evaluated(node: ast.expr, hint: Hint) -> Iterator[Hint | Unresolved]:
-    """Yield an expression's value, or else its parts: ``Sequence[Address]`` may lack only ``Sequence``."""
+    """Yield an expression's value or, if it fails, its parts: ``Address`` of an unknown ``Seq[Address]``."""
     try:
         value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never a row's text
     except Exception:
@@ -102,7 +102,7 @@ def _operands(node: ast.expr) -> list[ast.expr]:
 
 
 def namespace_of(hint: Hint) -> dict[str, Any]:
-    """Return the names that the text of a hint can use."""
+    """Return the namespace in which a string annotation is evaluated."""
     owner = hint.owner
     body = vars(owner) if isinstance(owner, type) else {}
     module = getattr(owner, "__globals__", None) or getattr(sys.modules.get(hint.module), "__dict__", {})

@@ -1,7 +1,7 @@
 """The stored form of a call, in which a tag such as ``{"$date": "2026-03-01"}`` stands for a value.
 
-Tags count only in a *typed* call, whose ``kwargs`` are stored as ``["typed/1", {...}]``. Release 0.2 never
-wrote that form, so no older row is taken for it, and its workers hand such a job back as unroutable.
+Tags are interpreted only in a *typed* call, whose ``kwargs`` are stored as ``["typed/1", {...}]``. Release
+0.2 never wrote that form, so old rows are never misread, and 0.2 workers report such a job as unroutable.
 """
 
 from typing import Any, NamedTuple
@@ -10,9 +10,11 @@ from django_backwave.core.jsontext import decode_json
 
 TYPED = "typed/1"
 
-ROW, ENUM, OBJECT = "$row", "$enum", "$object"
+ROW = "$row"
+ENUM = "$enum"
+OBJECT = "$object"
 
-#: Wraps a user's dict that would be taken for a tag.
+#: Wraps a user's dict that would otherwise be mistaken for a type tag.
 DICT = "$dict"
 
 #: The tags of the collections that JSON lacks.
@@ -20,17 +22,17 @@ COLLECTIONS: dict[type, str] = {tuple: "$tuple", set: "$set", frozenset: "$froze
 
 
 class Tagged(dict[str, Any]):
-    """A tag with its content. It is JSON, but its class tells it from a user's dict that looks the same.
+    """A type tag with its content. The subclass distinguishes it from a user's dict with the same keys.
 
-    So a job that is given another's ``result.args`` gets the original values, and RowGone for a deleted row.
-    To pass them as plain data, use ``json.dumps(result.args)``.
+    A job that is enqueued with another job's ``result.args`` therefore gets the original values, or RowGone
+    for a deleted row. To pass the arguments as plain data, use ``json.dumps(result.args)``.
     """
 
     __slots__ = ()
 
 
 class Call(NamedTuple):
-    """The arguments of a call. ``typed``: there are tags among them."""
+    """The arguments of a call. ``typed`` is true if they contain type tags."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -44,7 +46,7 @@ class Call(NamedTuple):
 
 
 def call_in(payload: str) -> Call:
-    """Return the call in a payload's text. Raises ValueError or RecursionError if there is none."""
+    """Parse a payload's JSON into a call. Raises ValueError or RecursionError if it is malformed."""
     stored = decode_json(payload)
     if type(stored) is dict:
         read = read_call(stored) if (typed := is_typed(stored)) else stored
@@ -66,17 +68,22 @@ def read_call(stored: Any) -> Any:
         return stored
     try:
         return stored | {"args": unescaped(stored.get("args")), "kwargs": unescaped(stored["kwargs"][1])}
-    except RecursionError:  # no enqueue wrote it, and like this no reader takes it for a call
+    except RecursionError:  # no enqueue nests this deeply; left undecoded, the payload is rejected later
         return stored
 
 
 def has_tags(value: Any) -> bool:
     """Whether there is a ``Tagged`` anywhere in a JSON value."""
-    left = [value]
-    while left:
-        if (kind := type(each := left.pop())) is Tagged:
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        kind = type(item)
+        if kind is Tagged:
             return True
-        left += each.values() if kind is dict else each if kind is list else ()
+        if kind is dict:
+            pending += item.values()
+        elif kind is list:
+            pending += item
     return False
 
 
@@ -91,7 +98,7 @@ def escaped(value: Any) -> Any:
 
 
 def unescaped(value: Any) -> Any:
-    """Undo ``escaped``."""
+    """Reverse ``escape_tags``: turn type tags into ``Tagged``, and unwrap the user's dicts."""
     if type(value) is list:
         return [unescaped(each) for each in value]
     if type(value) is not dict:
@@ -102,5 +109,5 @@ def unescaped(value: Any) -> Any:
 
 
 def _looks_tagged(value: dict[str, Any]) -> bool:
-    # Any key counts, so that a tag which got a second key is found damaged, and not passed on as a dict.
+    # Check every key, so that a tag with an extra key is reported as damaged and not passed on as a dict.
     return any(key.startswith("$") for key in value)
