@@ -1,4 +1,4 @@
-"""The action: who did what to which job, queue, job name or schedule, and when."""
+"""The audit log: who did what to which job, queue, job name or schedule, and when."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -11,7 +11,7 @@ from django_backwave.models.readable import Readable
 class Action(models.Model):
     """One operator action, written in the transaction of its effect. It outlives the job.
 
-    ``actor`` is text, a user's key and name, so that it needs no user table and survives its rows.
+    ``actor`` is a string with the user's primary key and name, so it needs no user table and outlives users.
     """
 
     at = InstantField(_("at"))

@@ -1,4 +1,4 @@
-"""What alerts have reported, and whose turn it is to look."""
+"""The state of alerting: which findings were reported, and when a worker last polled for new ones."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -7,7 +7,7 @@ from django_backwave.models.fields import ExactTextField, InstantField
 
 
 class Alert(models.Model):
-    """A single row. Each database has a copy, and the one with the highest ``version`` holds."""
+    """A table with a single row. Each database has a copy, and the copy with the highest ``version`` wins."""
 
     id = models.SmallIntegerField(_("id"), primary_key=True)
     taken_at = InstantField(_("taken at"), null=True)

@@ -22,23 +22,23 @@ OUTCOME_LABELS = {
 
 
 class Attempt(models.Model):
-    """How one try of a job ended. Numbers may have gaps: a hand-back before the start leaves no row.
+    """How one attempt ended. Numbers may have gaps, because a job handed back before it started has no row.
 
-    Of several unroutable attempts in a row, only the first is recorded.
+    Of several consecutive unroutable attempts, only the first is recorded.
     """
 
-    # Without a constraint in the database: an insert would lock the job's row.
+    # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(
         Job,
         on_delete=models.CASCADE,
         db_constraint=False,
-        db_index=False,  # the unique constraint's index serves
+        db_index=False,  # the unique constraint's index covers this column
         related_name="attempts",
         verbose_name=_("job"),
     )
     # The value of ``Job.attempt`` during this attempt.
     number = models.PositiveIntegerField(_("number"))
-    # The number that its handler saw; 0 if that never started. Older releases leave it null.
+    # The attempt number that the handler saw; 0 if the handler never started. Older releases leave it null.
     start_number = models.IntegerField(_("start number"), null=True)
     worker = ExactCharField(_("worker"), max_length=WORKER_LENGTH)
     started_at = InstantField(_("started at"), null=True)
@@ -65,5 +65,5 @@ class Attempt(models.Model):
 
     @property
     def shown_number(self) -> int:
-        """Its number for people, whichever release has written it; 0 if its handler never started."""
+        """The attempt number to display, for rows of any release; 0 if the handler never started."""
         return self.number if self.start_number is None else self.start_number

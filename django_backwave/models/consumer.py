@@ -1,4 +1,4 @@
-"""The row in which a consumer of broker queues describes itself. Only monitoring reads it."""
+"""The status row of a RabbitMQ consumer process. Only monitoring reads it."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -13,11 +13,11 @@ class Consumer(models.Model):
 
     name = ExactCharField(_("name"), max_length=WORKER_LENGTH, primary_key=True)
     seen_at = InstantField(_("seen at"))
-    # The broker queues to which it is subscribed now: none while RabbitMQ is away.
+    # The broker queues to which the consumer is subscribed. Empty while RabbitMQ is unreachable.
     queues = JSONTextField(_("broker queues"))
-    # When the handler that runs now was called, or since when its call has waited for the database.
+    # When the current handler was called, or since when that call has been waiting for the database.
     busy_since = InstantField(_("busy since"), null=True)
-    # The messages that it could neither apply nor store.
+    # The number of messages that the consumer could neither handle nor store.
     unacked = models.PositiveIntegerField(_("unacked messages"))
 
     objects = Readable.as_manager()
@@ -32,7 +32,7 @@ class Consumer(models.Model):
 
     @property
     def broker_queues(self) -> list[str]:
-        """The names in ``queues``, without whatever else somebody has written there."""
+        """The names in ``queues``, ignoring invalid values from a manual edit."""
         return (
             [each for each in self.queues if isinstance(each, str)] if isinstance(self.queues, list) else []
         )

@@ -1,4 +1,4 @@
-"""The event, from its sending until its job receives it."""
+"""An event that was sent to a job, stored until the job receives it."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -11,16 +11,16 @@ from django_backwave.models.readable import Readable
 
 
 class Event(models.Model):
-    """A value for one job. The step that receives it deletes it."""
+    """A named value sent to one job. The step that receives the event deletes the row."""
 
-    # Without a constraint in the database: an insert would lock the job's row.
+    # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("job")
     )
     name = ExactCharField(_("name"), max_length=STEP_LENGTH)
     value = JSONTextField(_("value"))
     sent_at = InstantField(_("sent at"))
-    # True while the job may have to be woken for it, and then null.
+    # True while the job may still need to be woken for this event; null afterwards.
     fresh = models.BooleanField(_("fresh"), null=True)
 
     objects = Readable.as_manager()

@@ -1,4 +1,4 @@
-"""Fields that mean the same on every database: exact text, instants in UTC, JSON kept as text."""
+"""Fields that behave the same on every database: exact strings, timestamps in UTC, JSON stored as text."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django.db.models.expressions import Combinable
 from django_backwave.base.timestamps import for_users, to_utc
 from django_backwave.core.jsontext import decode_json, encode_json
 
-# Type checkers know fields as generic in what is set and what is got; at run time they are not.
+# Fields are generic for type checkers, but can't be subscripted at run time.
 if TYPE_CHECKING:
     _Field = models.Field[Any, Any]
     _CharField = models.CharField[str | Combinable, str]
@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     _DateTimeField = models.DateTimeField[Any, Any]
 else:
     _Field = object
-    _CharField, _TextField, _AnyTextField = models.CharField, models.TextField, models.TextField
+    _CharField = models.CharField
+    _TextField = models.TextField
+    _AnyTextField = models.TextField
     _DateTimeField = models.DateTimeField
 
 
@@ -47,14 +49,14 @@ class _Exact(_Field):
         return {**super().db_parameters(connection), "collation": _exact_collation(connection)}
 
 
-#: Tells JSON text in a dump from a value that is a string.
+#: Marks a value in ``dumpdata`` output as JSON-encoded, to distinguish it from a plain string.
 _DUMPED = "$json:"
 
 _NOT_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 
 
 class _AnyText(_Exact):
-    """Lets ``dumpdata`` write any text: as JSON, if XML has no way to spell it."""
+    """Lets ``dumpdata`` write any string, by JSON-encoding strings that XML can't represent."""
 
     def value_to_string(self, obj: models.Model) -> str:
         """Return the text for a dump."""
@@ -69,12 +71,12 @@ class _AnyText(_Exact):
         return super().to_python(value)
 
     def get_prep_value(self, value: Any) -> Any:
-        """Keep text as it is: Django would pass it through ``to_python``."""
+        """Leave strings unchanged. Django would pass them through ``to_python``, which decodes dumps."""
         return value if isinstance(value, str) else super().get_prep_value(value)
 
 
 class ExactCharField(_AnyText, _CharField):
-    """A CharField that never merges "order:A" and "order:a", nor "x" and "x "."""
+    """A CharField that compares byte for byte: "order:A" differs from "order:a", and "x" from "x "."""
 
 
 class ExactTextField(_AnyText, _TextField):
@@ -82,14 +84,14 @@ class ExactTextField(_AnyText, _TextField):
 
 
 class JSONTextField(_Exact, _AnyTextField):
-    """A JSON value, stored as the very text that was encoded.
+    """A JSON value, stored as text exactly as it was encoded.
 
-    Databases' own JSON types change what they store: jsonb turns 1e22 into an integer and reorders
-    keys, MySQL rounds numbers. A job's arguments must come out as they went in.
+    Native JSON column types alter values: jsonb turns 1e22 into an integer and reorders keys, and MySQL
+    rounds numbers. A job's arguments must be read back unchanged.
     """
 
     def from_db_value(self, value: str | None, *_: object) -> Any:
-        """Decode the stored text; if it is not JSON, return it unchanged, or it would hide its row."""
+        """Decode the stored JSON. Invalid JSON is returned as ``BrokenJSON``, so the row stays readable."""
         try:
             return None if value is None else decode_json(value)
         except (RecursionError, TypeError, ValueError):
@@ -107,38 +109,38 @@ class JSONTextField(_Exact, _AnyTextField):
         return decode_json(value.removeprefix(_DUMPED)) if is_dumped else value
 
     def value_to_string(self, obj: models.Model) -> Any:
-        """Give ``dumpdata`` text, because its XML format takes nothing else."""
+        """Give ``dumpdata`` a string, because its XML format accepts only strings."""
         return _DUMPED + encode_json(self.value_from_object(obj))
 
 
 class EncodedJSON(str):
-    """JSON text that was checked and encoded before."""
+    """A string of JSON that is already validated and encoded, and is stored unchanged."""
 
     __slots__ = ()
 
 
 def readable(sql: str, vendor: str = "postgresql") -> str:
-    """Return SQL that reads an instant as a value that a datetime can hold.
+    """Wrap an SQL timestamp expression so that its value always fits a Python datetime.
 
     PostgreSQL's infinities and distant years are clamped. Invalid values on SQLite and MySQL become NULL.
     Otherwise one such value would fail the whole query.
     """
     if vendor == "postgresql":
         bounded = f"LEAST(GREATEST({sql}, '0001-01-02Z'::timestamptz), '9999-12-30Z'::timestamptz)"
-        return f"CASE WHEN {sql} IS NOT NULL THEN {bounded} END"  # those two ignore NULL
+        return f"CASE WHEN {sql} IS NOT NULL THEN {bounded} END"  # LEAST and GREATEST ignore NULL
     if vendor == "sqlite":
-        # A modifier, or SQLite gives the 31st of February back as it was written.
+        # Without a modifier such as '+0 days', SQLite's date() returns the 31st of February unchanged.
         day = f"date({sql}, '+0 days') = substr({sql}, 1, 10)"
-        sound = f"typeof({sql}) = 'text' AND substr({sql}, 1, 4) > '0000' AND {day}"
+        is_valid = f"typeof({sql}) = 'text' AND substr({sql}, 1, 4) > '0000' AND {day}"
     else:
-        sound = f"YEAR({sql}) > 0 AND MONTH({sql}) > 0 AND DAYOFMONTH({sql}) > 0"
-    return f"CASE WHEN {sound} THEN {sql} END"
+        is_valid = f"YEAR({sql}) > 0 AND MONTH({sql}) > 0 AND DAYOFMONTH({sql}) > 0"
+    return f"CASE WHEN {is_valid} THEN {sql} END"
 
 
 def by_instant(name: str, *, descending: bool = False) -> OrderBy:
-    """Order by a column that the same query selects with ``values_list``, so that an index serves.
+    """Order by a timestamp column so that its index is used, even if ``values_list`` selects the column.
 
-    Django would order by the selected expression, which ``readable`` has wrapped.
+    Django would otherwise order by the selected expression, which ``safe_timestamp_sql`` has wrapped.
     """
     return OrderBy(ExpressionWrapper(F(name), output_field=InstantField()), descending=descending)
 
@@ -149,7 +151,7 @@ def as_text(name: str) -> ExpressionWrapper[F]:
 
 
 class BrokenJSON(EncodedJSON):
-    """Text in a JSON column that is not JSON: somebody has written it by hand."""
+    """Invalid JSON found in a JSON column, which only a manual edit can cause."""
 
     __slots__ = ()
 
@@ -157,17 +159,17 @@ class BrokenJSON(EncodedJSON):
 class InstantField(_DateTimeField):
     """A DateTimeField whose column holds UTC, whatever USE_TZ and TIME_ZONE say.
 
-    In Python it follows Django's custom: aware values under USE_TZ, else naive ones in TIME_ZONE.
-    Given values may be either; an aware one is exact under both settings.
+    Values that are read follow Django's convention: aware with USE_TZ, otherwise naive in TIME_ZONE.
+    Values that are written may be naive or aware. An aware value is unambiguous under both settings.
     """
 
     def get_prep_value(self, value: Any) -> Any:
-        """Turn any datetime, or text or date that means one, into an aware one in UTC."""
+        """Convert a datetime, a date or a date string to an aware datetime in UTC."""
         value = self.to_python(models.Field.get_prep_value(self, value))
         return to_utc(value) if isinstance(value, datetime) else value
 
     def get_db_prep_value(self, value: Any, connection: BaseDatabaseWrapper, prepared: bool = False) -> Any:
-        """Give the database UTC: PostgreSQL with its zone, the others as bare wall time."""
+        """Pass UTC to the database: as an aware value to PostgreSQL, and as a naive string to the others."""
         if not prepared:
             value = self.get_prep_value(value)
         if not isinstance(value, datetime) or connection.vendor == "postgresql":
@@ -175,7 +177,7 @@ class InstantField(_DateTimeField):
         return str(value.replace(tzinfo=None))
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        """Read what can be read; on PostgreSQL without USE_TZ as UTC: local time is ambiguous in autumn."""
+        """Guard against invalid values. On PostgreSQL without USE_TZ, select UTC: local time is ambiguous."""
         vendor = compiler.connection.vendor
         shown = readable(sql, vendor)
         params = tuple(params) * shown.count(sql)
@@ -184,7 +186,7 @@ class InstantField(_DateTimeField):
         return shown, params
 
     def from_db_value(self, value: datetime | None, *context: Any) -> datetime | None:
-        """Read the column's wall time as UTC, then follow Django's custom."""
+        """Interpret the column's value as UTC. Without USE_TZ, convert it to naive local time."""
         if value is None:
             return None
         connection = context[-1]

@@ -1,4 +1,4 @@
-"""Indexes over some of the jobs only."""
+"""Partial indexes, with fallbacks for the databases that can't use them."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -51,7 +51,7 @@ class StateIndex(_PerVendor):
 
 
 class PresentIndex(StateIndex):
-    """Leaves out the rows whose first column is null as well, where the database can."""
+    """A ``StateIndex`` that also omits rows whose first column is null, if the database supports that."""
 
     def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         index = super()._plain(schema_editor)
@@ -62,7 +62,7 @@ class PresentIndex(StateIndex):
 
 
 class WaitingIndex(StateIndex):
-    """Has only the jobs with a lane on SQLite, where the claim's index finds the other waiting ones."""
+    """On SQLite, indexes only jobs with a lane, because the claim index covers the other waiting jobs."""
 
     def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         index = super()._plain(schema_editor)

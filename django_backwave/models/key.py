@@ -13,16 +13,22 @@ from django_backwave.models.readable import Readable
 
 
 class Key(models.Model):
-    """The last generation of a queue and key, remembered even when its job's row is gone.
+    """The latest generation of a key in a queue. The row remains after the job's row is pruned.
 
-    An enqueue locks this row first, and so enqueues of one key come one after the other. Its ``id`` is made
-    of queue and key, so there is one row for both: byte for byte, on every database. ``forget_at``: when the
-    key's window is over, None for never. ``settled_as``: how the last generation ended, once its job has been
-    pruned; until then the row stays, whatever its window. ``occurrence``: for which a schedule made the last
-    generation. ``written_at``: when the enqueue was made that last wrote work. If that came through an
-    outbox, it is by the outbox's clock, and ``written_by`` is its id. ``owner``: the models and databases of
-    the rows that the key is made of. ``supersedes``: the last generation was made because the one before had
-    failed, so no older one may be requeued.
+    An enqueue locks this row first, so enqueues of the same key run one after the other.
+
+    Attributes:
+        id: A hash of queue and key, which makes the pair unique, byte for byte, on every database.
+        forget_at: When the key's ``unique_for`` window ends, or None for never.
+        settled_as: The final state of the latest generation, set when its job is pruned. Until then this row
+            is kept, even after ``forget_at``.
+        occurrence: The scheduled time for which a schedule enqueued the latest generation.
+        written_at: The time of the last enqueue that created or replaced a job. For an enqueue through an
+            outbox, this is by the outbox's clock.
+        written_by: The id of that enqueue, if it came through an outbox.
+        owner: The models and databases of the instances from which the key was built.
+        supersedes: Whether the latest generation was created because the previous one had failed. If so, no
+            older generation may be requeued.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, editable=False)
@@ -38,13 +44,13 @@ class Key(models.Model):
     occurrence = InstantField(_("occurrence"), null=True)
     written_at = InstantField(_("written at"), null=True)
     written_by = models.UUIDField(_("written by"), null=True)
-    owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - the release before leaves it out
+    owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - older releases don't write this column
     supersedes = models.BooleanField(_("supersedes"), null=True)
 
     objects = Readable.as_manager()
 
     class Meta:
-        """The pruner looks for those whose window is over."""
+        """The index lets the pruner find keys whose window has ended."""
 
         verbose_name = _("key")
         verbose_name_plural = _("keys")
@@ -61,7 +67,7 @@ class Key(models.Model):
 
     @staticmethod
     def former_id_of(queue: str, key: str) -> UUID:
-        """Return the id that 0.2 gives them. It differs for a ``(str, Enum)`` member, by using its name."""
+        """Return the id as release 0.2 computed it, which used the name of a ``(str, Enum)`` member."""
         return _hashed(f"{queue}\0{key}")
 
 

@@ -9,13 +9,13 @@ from django_backwave.models.readable import Readable
 
 
 class Latch(models.Model):
-    """One pair of parent and child. It lives as long as the child, and opens under the child's lock."""
+    """Links a child job to one parent. It exists as long as the child, and opens under the child's lock."""
 
     parent_id = models.UUIDField(_("parent"))
     child = models.ForeignKey(
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("child")
     )
-    # The option of that name, or HOLD or ORDER of ``core/latches.py``.
+    # The child's ``if_failed`` option, or HOLD or ORDER from ``core/latches.py``.
     if_failed = models.CharField(_("if failed"), max_length=10)
     # The parent's state when the latch was opened, or BY_HAND. Null means shut. A parent that was discarded
     # with ``done=True`` counts as succeeded.

@@ -1,4 +1,4 @@
-"""The lease: a proxy of the job, because a lease is columns of the row that the fence updates."""
+"""The lease: a proxy model of ``Job``, because a lease is stored in the row that the fence updates."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from django_backwave.models.readable import Readable
 
 
 class LeaseQuerySet(Readable["Lease"]):
-    """The predicates of lease logic. Instants come in as expressions or datetimes."""
+    """Filters for leases. ``now`` may be a datetime or an SQL expression."""
 
     def held_by(self, worker: str, attempt: int | None = None) -> LeaseQuerySet:
-        """Keep what a worker holds: all of it, or the one attempt that the fence asks about."""
+        """Filter to the leases that a worker holds, optionally for one attempt number, as the fence needs."""
         if attempt is None:
             return self.filter(worker=worker)
         return self.filter(worker=worker, attempt=attempt)
 
     def live(self, now: Any) -> LeaseQuerySet:
-        """Keep leases that have not reached their end: a lease is dead at its very instant."""
+        """Filter to unexpired leases. A lease has expired at exactly ``lease_expires_at``."""
         return self.filter(lease_expires_at__gt=now)
 
     def expired(self, now: Any) -> LeaseQuerySet:
-        """Keep leases that are over, whether or not anyone swept them."""
+        """Filter to expired leases, including those that the sweep has not yet ended."""
         return self.filter(lease_expires_at__lte=now)
 
     def of(self, job_ids: Sequence[Any]) -> LeaseQuerySet:
-        """Keep the leases of these jobs."""
+        """Filter to the leases of these jobs."""
         return self.filter(pk__in=job_ids)
 
 
@@ -47,8 +47,8 @@ class LeaseManager(models.Manager.from_queryset(LeaseQuerySet)):  # type: ignore
 class Lease(Job):
     """Who holds which job, and until when.
 
-    Not a table of its own: a guard reached through a join would compile to ``id IN (SELECT …)``,
-    which is not checked again after a lock wait, and so would be no fence (G4).
+    Leases have no table of their own. A condition on a joined table would compile to ``id IN (SELECT …)``,
+    which the database does not re-evaluate after waiting for a lock, so it could not act as the fence (G4).
     """
 
     objects: ClassVar[LeaseManager] = LeaseManager()

@@ -9,10 +9,10 @@ from django_backwave.models.readable import Readable
 
 
 class Log(models.Model):
-    """The first and last lines of an attempt, also of one that still runs. Only its worker writes the row."""
+    """The first and last log lines of a finished or running attempt. Only its worker writes the row."""
 
     id = models.UUIDField(_("id"), primary_key=True)
-    # Without a constraint in the database: an insert would lock the job's row.
+    # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("job")
     )

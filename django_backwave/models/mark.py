@@ -10,14 +10,14 @@ from django_backwave.models.readable import Readable
 
 
 class Mark(models.Model):
-    """One effect of ``context.once(name)``, or one step. ``done_at`` None: begun, maybe done."""
+    """One ``context.once(name)`` effect, or one step. Without ``done_at``, it began and may have finished."""
 
-    # Without a constraint in the database: an insert would lock the job's row.
+    # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(
         Job,
         on_delete=models.CASCADE,
         db_constraint=False,
-        db_index=False,  # the unique constraint's index serves
+        db_index=False,  # the unique constraint's index covers this column
         related_name="marks",
         verbose_name=_("job"),
     )
@@ -26,7 +26,7 @@ class Mark(models.Model):
     begun_at = InstantField(_("begun at"))
     done_at = InstantField(_("done at"), null=True)
     result = JSONTextField(_("result"), null=True)
-    # Only steps have these: see ``core/steps.py``.
+    # Only steps use the following columns; see ``core/steps.py``.
     kind = ExactCharField(_("kind"), max_length=10, null=True)
     error = ExactTextField(_("error"), null=True)
     until = InstantField(_("until"), null=True)

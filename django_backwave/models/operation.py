@@ -1,4 +1,4 @@
-"""The operation: that a prepared enqueue was carried out, or never will be."""
+"""The operation: records that a prepared enqueue was applied, or that it never will be."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -9,12 +9,14 @@ from django_backwave.models.readable import Readable
 
 
 class Operation(models.Model):
-    """One prepared enqueue, written in the transaction of its job. ``job_id`` None: it never will be.
+    """One prepared enqueue, written in the same transaction as its job. Without ``job_id``, it never applies.
 
-    The id is the operation's, fixed when it was prepared; ``digest`` says what was to be enqueued.
-    ``generation`` and ``created`` are of the result that the enqueue returned. Pruning leaves rows too:
-    one for each job with ``keep``, and one without a job when ``backwave_prune`` deletes recent jobs, which
-    tells ``resolve()`` that a missing job may have existed. ``core/operation.py`` has their digests.
+    ``id`` is fixed when the enqueue is prepared, and ``digest`` is a hash of the job to enqueue.
+    ``generation`` and ``created`` are copied from the result that the enqueue returned.
+
+    Pruning also writes rows, with the special digests in ``core/operation.py``: one for each job with
+    ``keep``, and one without a job when ``backwave_prune`` deletes recent jobs. The latter tells
+    ``resolve()`` that a missing job may have existed.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, default=new_id, editable=False)
@@ -28,7 +30,7 @@ class Operation(models.Model):
     objects = Readable.as_manager()
 
     class Meta:
-        """The pruner looks for those whose deadline is long over."""
+        """The index lets the pruner find operations whose deadline passed long ago."""
 
         verbose_name = _("operation")
         verbose_name_plural = _("operations")

@@ -1,4 +1,4 @@
-"""The messages of sequences that RabbitMQ has not confirmed yet. Other messages are in their jobs."""
+"""Messages in a sequence that RabbitMQ has not yet confirmed. Other messages are stored in their jobs."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -33,5 +33,5 @@ class Outgoing(models.Model):
 
     @property
     def error(self) -> str:
-        """The class in ``refusal``. Unlike the text after it, it is no secret."""
+        """The error class in ``refusal``. Unlike the message after it, the class is never sensitive."""
         return str(self.refusal).partition(":")[0]

@@ -1,4 +1,4 @@
-"""The overview's entry in the admin's sidebar, which lists nothing but models."""
+"""A placeholder model that puts the overview page into the admin's sidebar, which lists only models."""
 
 from django.utils.translation import gettext_lazy as _
 

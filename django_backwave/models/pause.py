@@ -1,4 +1,4 @@
-"""The pause: a queue or a job name of which workers claim nothing for now."""
+"""The pause: a queue or a job name whose jobs workers currently don't claim."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _

@@ -1,4 +1,4 @@
-"""The place: one of the ``at_once`` rows of a gate, which a running job holds."""
+"""The place: one of a gate's ``at_once`` concurrency slots, which a running job holds."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from django_backwave.models.readable import Readable
 
 
 class Place(models.Model):
-    """Names its last holder. It is free once that attempt no longer runs, so nothing can leak."""
+    """Records a place's last holder. The place is free once that attempt stops running, so it can't leak."""
 
     id = ExactCharField(_("id"), max_length=LANE_LENGTH, primary_key=True)
     gate = ExactCharField(_("gate"), max_length=LANE_LENGTH)
@@ -35,7 +35,7 @@ class Place(models.Model):
 
     @staticmethod
     def holder_state() -> Any:
-        """Return what selects the state of the attempt that a place names; NULL if it is long over."""
+        """Return a subquery for the holder's job state; NULL if the job is gone or has a newer attempt."""
         return Subquery(
             Job.objects.filter(pk=OuterRef("job_id"), attempt=OuterRef("attempt")).values("state")
         )

@@ -1,9 +1,10 @@
-"""Recognises values that don't fit their column, which only an edit by hand can cause.
+"""Detects values that don't match their column's type, which only a manual edit can cause.
 
-SQLite takes any value in any column, and MySQL takes dates of zeros. One such value fails a whole query.
-Pages and monitoring read within ``skipping()``, and need no care of their own. What workers and applications
-run skips a row only where it says ``.readable()``, because a key or a parent that seems to be missing could
-let a job run that must not. Workers quarantine unreadable jobs: see ``store/common/quarantine.py``.
+SQLite accepts any value in any column, and MySQL accepts zero dates. One such value fails a whole query.
+Admin pages and monitoring read inside ``skipping_unreadable()``, which filters out such rows for them. Worker
+and application code skips a row only where it calls ``.readable()``, because a key or a parent that seems to
+be missing could let a job run when it must not. Workers quarantine unreadable jobs: see
+``store/common/quarantine.py``.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def skipping(on: bool = True) -> Iterator[None]:
 
 
 def trusting_first[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
-    """Within ``skipping()``, check rows only once a read has failed: a check costs much more than a read."""
+    """Read without filtering unreadable rows, and repeat with the costly filter only if that read fails.
+
+    Call it inside ``skipping_unreadable()``.
+    """
     try:
         with skipping(False):
             return read()
@@ -50,10 +54,10 @@ def trusting_first[Found](read: Callable[[], Found], on_failure: Callable[[], ob
 
 
 class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
-    """The queryset of this package's models."""
+    """The queryset of this package's models, which can exclude rows with unreadable values."""
 
     def using(self, alias: str | None) -> Self:
-        """Choose the database, and follow ``skipping()``."""
+        """Choose the database. Inside ``skipping_unreadable()``, also exclude unreadable rows."""
         rows = super().using(alias)
         if _skips.get() and connections[rows.db].vendor != "postgresql" and not rows.query.is_sliced:
             return rows.exclude(_SelectsUnreadable())
@@ -94,7 +98,7 @@ class Unreadable(models.Func):
 
 
 class _SelectsUnreadable(Unreadable):
-    """The same for whichever of our columns the query selects in the end."""
+    """Like ``Unreadable``, for all columns of this package's tables that the final query selects."""
 
     def _columns(self, compiler: Any) -> list[Any]:
         selected = (compiler.select or ()) if _skips.get() else ()
@@ -105,7 +109,7 @@ class _SelectsUnreadable(Unreadable):
 
 
 def _columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
-    """Yield our columns, but not those that only some rows select, such as the message in ``error_path``."""
+    """Yield this package's columns in the expressions, except those selected conditionally in a ``When``."""
     for each in expressions:
         if isinstance(each, Col) and each.target.model._meta.app_label == "django_backwave":
             yield each
@@ -114,7 +118,7 @@ def _columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
 
 
 def define_functions(connection: Any) -> None:
-    """Give a connection to SQLite the function with which ``Unreadable`` checks for UTF-8."""
+    """Register the SQL function with which ``Unreadable`` validates UTF-8 on an SQLite connection."""
     if connection.vendor == "sqlite":
         connection.ensure_connection()
         if getattr(connection, "backwave_checks_text", None) is not connection.connection:
@@ -132,19 +136,19 @@ _ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 def is_unreadable(error: Exception) -> bool:
-    """Whether an error of a read may come of a row that cannot be read."""
+    """Whether an exception during a read may have been caused by an unreadable row."""
     # SQLite reports invalid UTF-8 as a database error.
     return isinstance(error, _ERRORS) or (isinstance(error, DatabaseError) and "decode" in str(error))
 
 
 def require(fits: bool) -> None:
-    """Fail a read that has met a value of the wrong type, with an error that ``is_unreadable`` knows."""
+    """Unless ``fits``, raise an error that ``is_unreadable_error`` recognises."""
     if not fits:
         raise TypeError("a column holds a value of another type, which can only have been written by hand")
 
 
 def is_sound(row: models.Model) -> bool:
-    """Whether all that was read of a row is of its column's type."""
+    """Whether every loaded field of an instance has its column's type."""
     deferred = row.get_deferred_fields()
     fields = (field for field in row._meta.concrete_fields if field.attname not in deferred)
     return all(
@@ -160,7 +164,7 @@ def stored_type(field: Any) -> Any:
     return kind | None if field.null else kind
 
 
-#: What is read of fields, the narrower kind first.
+#: The Python type of each field class's values. Subclasses come before their base classes.
 _KINDS: dict[type[models.Field[Any, Any]], Any] = {
     InstantField: datetime,
     models.UUIDField: UUID,

@@ -1,4 +1,4 @@
-"""The memory of messages that have come in."""
+"""Records the messages that were received, so that duplicates can be recognised."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -9,8 +9,8 @@ from django_backwave.models.fields import InstantField
 class Received(models.Model):
     """One message that was applied, written in the transaction of its effect (G17).
 
-    The id is a digest of the source and the message's id; see ``core/bridge.py``. ``digest`` is of the
-    message's content, to tell a true copy from another message with the same id.
+    ``id`` is a hash of the source and the message's id; see ``core/bridge.py``. ``digest`` is a hash of the
+    message's content, which distinguishes a true duplicate from another message with the same id.
     """
 
     id = models.UUIDField(_("id"), primary_key=True)

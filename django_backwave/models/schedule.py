@@ -1,4 +1,4 @@
-"""The schedule: how far its occurrences are dealt with, and for a stored one its whole definition."""
+"""The schedule: which occurrences have been processed, and the full definition of a stored schedule."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -9,31 +9,32 @@ from django_backwave.models.readable import Readable
 
 
 class Schedule(models.Model):
-    """One schedule, ``code:NAME`` or ``stored:NAME``. Its jobs commit together with a move of this row."""
+    """One schedule, ``code:NAME`` or ``stored:NAME``. Its jobs commit together with an update of this row."""
 
     id = ExactCharField(_("id"), max_length=SCHEDULE_ID_LENGTH, primary_key=True)
-    # The stored time, or the one that a worker declared last; from when it counts; an operator's time.
+    # ``rule`` is the stored timing, or the timing that a worker last declared. It applies from ``since``.
+    # ``override`` is a timing set by an operator.
     rule = ExactTextField(_("rule"))
     since = InstantField(_("since"))
     override = ExactTextField(_("override"), null=True)
 
-    # No occurrence up to done_until gets a job any more. Workers look at the row again at next_at, which is
-    # in the year 9999 during a pause.
+    # Occurrences up to ``done_until`` have been processed. Workers check the row again at ``next_at``, which
+    # is in the year 9999 while the schedule is paused.
     done_until = InstantField(_("done until"))
     next_at = InstantField(_("next at"), db_index=True)
-    # The last occurrence, and the job that it got or that stood in its way.
+    # The last occurrence, and the job that was enqueued for it or that blocked it.
     last_at = InstantField(_("last at"), null=True)
     job_id = models.UUIDField(_("job"), null=True)
     # The value of done_until before the clock went back by more than a day.
     rewound_from = InstantField(_("rewound from"), null=True)
 
-    # Since when workers declare different times; and when it was found that no code has it any more.
+    # Since when workers disagree about the timing, and when the schedule was found to be no longer declared.
     disputed_since = InstantField(_("disputed since"), null=True)
     retired_at = InstantField(_("retired at"), null=True)
-    # The id that took over from it then, because its job was moved.
+    # The id of the schedule that replaced this retired one, because its job was moved.
     moved_to = ExactCharField(_("moved to"), max_length=SCHEDULE_ID_LENGTH, null=True)
 
-    # Since when its enqueue fails, and the class of the last error.
+    # Since when enqueueing the schedule's job has been failing, and the class of the last error.
     failed_at = InstantField(_("failed at"), null=True, db_index=True)
     error = ExactTextField(_("error"), null=True)
 

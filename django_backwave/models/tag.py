@@ -1,4 +1,4 @@
-"""The tag: a word on a job, to find it by. A label has an empty key."""
+"""The tag: a label, or a key and value, by which jobs can be found. A label has an empty key."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -12,12 +12,12 @@ from django_backwave.models.readable import Readable
 class Tag(models.Model):
     """One key and value of a job, given at enqueue or written with an attempt's outcome, under the fence."""
 
-    # Without a constraint in the database: an insert would lock the job's row.
+    # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(
         Job,
         on_delete=models.CASCADE,
         db_constraint=False,
-        db_index=False,  # the unique constraint's index serves
+        db_index=False,  # the unique constraint's index covers this column
         related_name="tags",
         verbose_name=_("job"),
     )

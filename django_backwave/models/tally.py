@@ -1,4 +1,4 @@
-"""The tally: how many attempts have ended, so that pictures and metrics never count jobs."""
+"""The tally: running counts of ended attempts, so that charts and metrics never have to count jobs."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _

@@ -1,4 +1,4 @@
-"""The row in which a worker describes itself. The fence never reads it."""
+"""The status row of a worker process. The fence never reads it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from django_backwave.core.bounds import LONGEST, WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
-#: The key in ``Worker.rules`` of a worker with ``--strict``. No schedule has this id, so that older releases
-#: ignore it.
+#: The key in ``Worker.rules`` that marks a worker with ``--strict``. No schedule has this id, so older
+#: releases ignore it.
 STRICT_KEY = "worker:strict"
 
-#: The same for a worker whose own connections lead through a pooler.
+#: The key in ``Worker.rules`` that marks a worker whose own connections go through a connection pooler.
 POOLED_KEY = "worker:pooled"
 
 
@@ -24,7 +24,7 @@ def _are_names(value: Any) -> bool:
 
 
 class Unleased(NamedTuple):
-    """A handler that keeps a slot although its attempt has ended, and for how many seconds it has."""
+    """A handler that still occupies a slot after its attempt has ended, and for how many seconds."""
 
     job: str
     name: str
@@ -32,7 +32,7 @@ class Unleased(NamedTuple):
 
 
 class Worker(models.Model):
-    """One process incarnation. ``queues`` is a list of names, or null for all queues.
+    """One run of a worker process. ``queues`` is a list of names, or null for all queues.
 
     A worker deletes its row at a clean shutdown. The row of a killed worker is deleted after a day.
     """
@@ -45,15 +45,15 @@ class Worker(models.Model):
     queues = JSONTextField(_("queues"), null=True)
     excluded_queues = JSONTextField(_("excluded queues"), null=True)
     names = JSONTextField(_("job names served"))
-    # The ids of the schedules that its code declares; null if it does not look at schedules.
+    # The ids of the schedules that the worker's code declares; null if the worker does not run schedules.
     schedules = JSONTextField(_("schedules"), null=True)
-    # The time of each of those, by id; null for a release that does not tell.
+    # The timing of each of these schedules, by id; null for a release that does not report it.
     # It also holds ``STRICT_KEY`` and ``POOLED_KEY``.
     rules = JSONTextField(_("times of schedules"), null=True)
-    # The names of the limits that its code declares; null for a release without limits.
+    # The names of the limits that the worker's code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
     link_away_since = InstantField(_("without RabbitMQ since"), null=True)
-    # A list of ``Unleased``; null if there are none.
+    # A list of ``UnleasedHandler``; null if there are none.
     unleased = JSONTextField(_("handlers without a lease"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
@@ -81,13 +81,13 @@ class Worker(models.Model):
         return worker
 
     def rule_of(self, schedule_id: str) -> str | None:
-        """Return the time that its code gives a schedule, if it tells."""
+        """Return the timing that this worker's code declares for a schedule, or None if it reports none."""
         rule = self.rules.get(schedule_id) if isinstance(self.rules, dict) else None
         return rule if isinstance(rule, str) else None
 
     @property
     def unleased_handlers(self) -> list[Unleased]:
-        """The handlers that keep a slot without a lease, as far as the row can be read."""
+        """The handlers that occupy a slot without a lease. Invalid entries are skipped."""
         found = []
         for each in self.unleased if isinstance(self.unleased, list) else ():
             match each:
@@ -97,15 +97,15 @@ class Worker(models.Model):
 
     @property
     def is_pooled(self) -> bool:
-        """Whether it says that its own connections lead through a pooler."""
+        """Whether the worker reports that its own connections go through a connection pooler."""
         return isinstance(self.rules, dict) and self.rules.get(POOLED_KEY) is True
 
     def free_slots(self, leases: int) -> int:
-        """Return how many slots are free while it holds so many leases. It may have claimed ahead."""
+        """Return the number of free slots, given the worker's leases. Prefetching can exceed the slots."""
         return max(0, self.concurrency - leases - len(self.unleased_handlers))
 
     def queues_before(self, queue: str) -> list[str]:
-        """Return the queues whose due jobs it takes before any of this queue. Only ``--strict`` has some."""
+        """Return the queues that this worker serves before ``queue``. Empty unless it has ``--strict``."""
         is_strict = isinstance(self.rules, dict) and self.rules.get(STRICT_KEY) is True
         queues: list[str] = self.queues or []
         return queues[: queues.index(queue)] if is_strict and queue in queues else []
