@@ -1,7 +1,7 @@
 """System checks of settings, handlers and databases.
 
-Each has an id, a hint, and an entry in docs/problems.md.
-A check's module loads when the check first runs, which in a web process is never.
+Each check has an id, a hint, and an entry in docs/problems.md.
+A check's module is imported when the check first runs, so web processes never import it.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What the project has declared with add-ons, without importing an add-on that it doesn't use.
+"""Reads what the project has declared with add-ons, without importing an add-on that it doesn't use.
 
 To declare something, the project must have imported the add-on's module.
 """
@@ -17,12 +17,12 @@ _SCHEDULES = "django_backwave.features.schedules.declared"
 
 
 def receivers() -> dict[str, Receiver]:
-    """Return the receivers of messages by their broker queues."""
+    """Return the declared message receivers, by broker queue."""
     return import_module(_RECEIVERS).declared() if _RECEIVERS in sys.modules else {}
 
 
 def may_have_schedules() -> bool:
-    """Whether any schedule can have been declared."""
+    """Whether the schedules add-on is imported, which is required to declare a schedule."""
     return _SCHEDULES in sys.modules
 
 

@@ -13,7 +13,7 @@ _UNSENT = tuple(f"django.core.mail.backends.{each}." for each in ("console", "du
 
 
 def check_alerts(**_: Any) -> list[CheckMessage]:
-    """Report mails that would reach nobody (W040)."""
+    """Report alert emails that would reach nobody (W040)."""
     is_mailed = conf.is_set("ALERT") and conf.value("ALERT") == "django_backwave.alerts.mail_admins"
     if not (cause := is_mailed and _why_unsent()):
         return []
@@ -36,7 +36,9 @@ def _why_unsent() -> str:
     backend = given.MAILERS.get("default", {}).get("BACKEND", "") if given.is_overridden("MAILERS") else ""
     backend = backend or (given.EMAIL_BACKEND if given.is_overridden("EMAIL_BACKEND") else "")
     office = getattr(settings, "POST_OFFICE", {})
-    is_put_off = office.get("CELERY_ENABLED") and office.get("DEFAULT_PRIORITY") != "now"
-    if conf.has_celery() and backend.startswith(("djcelery_email.", *["post_office."] * bool(is_put_off))):
+    job_backends = ["djcelery_email."]
+    if office.get("CELERY_ENABLED") and office.get("DEFAULT_PRIORITY") != "now":
+        job_backends.append("post_office.")
+    if conf.has_celery() and backend.startswith(tuple(job_backends)):
         return f"{backend} sends mail through a job, which waits while workers are dead or stuck"
     return f"{backend} sends no mail" if backend.startswith(_UNSENT) and not settings.DEBUG else ""

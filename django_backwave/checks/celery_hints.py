@@ -1,4 +1,4 @@
-"""Hints that name a Celery setting as this app reads it, which depends on how the app is configured."""
+"""Builds hints that name Celery settings as the app spells them, which depends on its configuration."""
 
 import os
 from typing import Any
@@ -68,7 +68,7 @@ def _name_in_configuration(app: Any, setting: str) -> str:
 
 
 def _configuration(app: Any) -> list[str]:
-    """Return the names in what ``config_from_object()`` or the like has loaded."""
+    """Return the setting names that the app has loaded, for example with ``config_from_object()``."""
     loaded = app.loader.conf
     return [] if loaded is None else list(loaded)
 

@@ -7,7 +7,7 @@ from django.core.checks import CheckMessage, Warning
 from django_backwave import conf
 from django_backwave.compat import TASKS_PACKAGE, task_backends
 
-#: Backends of Django that keep no job.
+#: Django's backends that don't store tasks, each with a description for the warning.
 FORGETFUL = {
     f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend": "runs tasks inside the request",
     f"{TASKS_PACKAGE}.backends.dummy.DummyBackend": "never runs a task",

@@ -9,9 +9,9 @@ from types import ModuleType
 
 
 def imports_of(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]]) -> Iterator[str]:
-    """Yield each imported dotted path.
+    """Yield the dotted path of everything that a module imports.
 
-    ``statements`` chooses the nodes to look at. A module without readable source yields nothing.
+    ``statements`` selects the AST nodes to examine. A module without readable source yields nothing.
     """
     try:
         tree = ast.parse(inspect.getsource(module))
@@ -21,7 +21,7 @@ def imports_of(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.
         if isinstance(node, ast.Import):
             yield from (each.name for each in node.names)
         elif isinstance(node, ast.ImportFrom):
-            with suppress(ImportError):  # a relative import that leads nowhere, in a branch that never runs
+            with suppress(ImportError):  # an invalid relative import, in a branch that never runs
                 base = resolve_name("." * node.level + (node.module or ""), module.__package__)
                 yield base
                 yield from (f"{base}.{each.name}" for each in node.names)

@@ -1,4 +1,4 @@
-"""Reads the project's own source files, to see what nothing has imported."""
+"""Reads the project's own source files, to find jobs in modules that were never imported."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -17,12 +17,12 @@ def is_test(module: str) -> bool:
 
 
 def is_own(path: Path) -> bool:
-    """Whether a file or folder is the project's, and not an installed library's or ours."""
+    """Whether a path belongs to the project, and not to an installed library or to django_backwave."""
     return not ({"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(_OURS))
 
 
 def app_sources() -> Iterator[tuple[str, str]]:
-    """Yield the name and the text of each module in the project's own apps, except their tests."""
+    """Yield the name and the source of each module in the project's own apps, except for tests."""
     roots = {Path(config.path): config.name for config in apps.get_app_configs()}
     for root in filter(is_own, roots):
         for folder, inner, files in root.walk():
@@ -40,7 +40,7 @@ def app_sources() -> Iterator[tuple[str, str]]:
 
 
 def decorated(texts: Mapping[str, str], package: str, decorator: str) -> list[str]:
-    """Return those of the ``app_sources`` that use a package's decorator, with its default backend."""
+    """Return the modules in ``texts`` that use a package's decorator without a ``backend=`` argument."""
     imports = re.compile(rf"^from {package}[\w.]* import (\([^)]*|.*)\b{decorator}\b(?! as)", re.MULTILINE)
     uses = re.compile(rf"^@{decorator}\b(?!.*backend=)", re.MULTILINE)
     return [

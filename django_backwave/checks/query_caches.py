@@ -1,6 +1,6 @@
 """Checks of the packages that cache the ORM's queries.
 
-A cached answer about jobs is wrong as soon as time passes, or another process writes with its own SQL.
+A cached query about jobs becomes wrong as soon as time passes, or another process writes with raw SQL.
 """
 
 from collections.abc import Iterator
@@ -43,7 +43,7 @@ def _cacheops_caches(models: list[type[Model]]) -> bool:
 
 
 def _warning(package: str, hint: str) -> CheckMessage:
-    # No error, which would also stop ``migrate`` and ``runserver`` in a project that has run until now.
+    # Only a warning: an error would also stop ``migrate`` and ``runserver`` in a project that used to work.
     return Warning(
         f"{package} caches the queries of django_backwave, so schedules stop, and workers may miss changes.",
         hint=hint,

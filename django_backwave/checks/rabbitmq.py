@@ -16,7 +16,7 @@ from django_backwave.checks import add_on_declarations
 
 def check_rabbitmq(**_: Any) -> list[CheckMessage]:
     """Report a setting that can't be used (E009), and a missing pika (E010)."""
-    with suppress(ImproperlyConfigured):  # check_settings reports a BACKWAVE that is no dict
+    with suppress(ImproperlyConfigured):  # check_settings reports a BACKWAVE setting that is not a dict
         return [] if conf.value("RABBITMQ") is None else list(_of_the_setting())
     return []
 
@@ -35,7 +35,7 @@ def _of_the_setting() -> Iterator[CheckMessage]:
 
 
 def misfits() -> Iterator[CheckMessage]:
-    """Yield the handlers of messages that may write outside their transaction (W012)."""
+    """Report message handlers that may write outside their transaction (W012)."""
     for queue, receiver in add_on_declarations.receivers().items():
         if receiver.using is None and receiver.database != DEFAULT_DB_ALIAS:
             yield Warning(

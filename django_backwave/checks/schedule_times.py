@@ -10,7 +10,7 @@ from django_backwave.features.schedules.definition import repeated_key
 
 
 def doubtful_times() -> Iterator[CheckMessage]:
-    """Yield keys that come again (W017), and steps that mislead (W018)."""
+    """Report schedule keys that repeat (W017), and misleading step values in crontab rules (W018)."""
     for schedule in all_declared().values():
         if text := repeated_key(schedule):
             hint = 'Put the whole date into the format, as in "%Y-%m", or give the job a shorter unique_for.'

@@ -1,4 +1,4 @@
-"""Checks of the settings: the keys and values of ``BACKWAVE``, and what ``TASKS`` says of our backend."""
+"""Checks of the settings: the keys and values of ``BACKWAVE``, and this backend's entries in ``TASKS``."""
 
 import inspect
 import re
@@ -19,12 +19,12 @@ from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import duration
 from django_backwave.store.common import reactions
 
-#: Keys whose values no message repeats.
+#: Keys whose values must never appear in a message.
 SECRET = {"METRICS_TOKEN"}
 
 
 def check_settings(**_: Any) -> list[CheckMessage]:
-    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008)."""
+    """Report unknown keys of ``BACKWAVE`` (E001), invalid values (E002) and suspicious values (W008)."""
     given = getattr(settings, "BACKWAVE", {})
     if not isinstance(given, dict):
         return [
@@ -64,7 +64,7 @@ def _options_of_ours() -> Iterator[tuple[str, Any]]:
         try:
             backend = task_backends[alias]
         except InvalidTaskBackend:
-            continue  # Django says so itself
+            continue  # Django reports this error itself
         if isinstance(backend, BackWaveBackend):
             yield alias, backend.options
 
@@ -101,7 +101,7 @@ def _wrong_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
 
 
 def _threshold_faults(thresholds: Any, path: str, *, allows_queues: bool) -> Iterator[str]:
-    """Yield a sentence for each wrong key or value. ``path``: where in the settings the dict stands."""
+    """Yield a message for each invalid key or value. ``path`` is the dict's location in the settings."""
     if not isinstance(thresholds, dict):
         yield f"{path} must be a dict of thresholds, got {thresholds!r}."
         return
@@ -138,19 +138,19 @@ def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
 
 
 def is_names(value: Any) -> bool:
-    """Whether a value is a list of names."""
+    """Whether a value is a list or tuple of non-empty strings."""
     return isinstance(value, list | tuple) and all(isinstance(name, str) and name for name in value)
 
 
 def are_callables(value: Any) -> bool:
-    """Whether a value is a list of dotted paths, each of which leads to something that can be called."""
+    """Whether a value is a list of dotted paths to importable callables."""
     return is_names(value) and all(_is_callable(path) for path in value)
 
 
 def _is_callable(path: str) -> bool:
     try:
         return callable(found := import_string(path)) and not isinstance(found, Task)
-    except Exception:  # whatever the module does when it is imported
+    except Exception:  # importing the user's module may raise anything
         return False
 
 
@@ -190,7 +190,7 @@ _HOOKS = (are_callables, "a list of dotted paths of callables that can be import
 _FLAG = (lambda value: isinstance(value, bool), "True or False")
 _SIZE = (_is_size, "a positive number of bytes")
 
-#: For each key of BACKWAVE: whether a value can be used, and the rule in words.
+#: For each key of BACKWAVE: a validator, and a description of the valid values for the error message.
 RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "DATABASE": (
         lambda value: value is None or (isinstance(value, str) and value in connections.settings),
@@ -232,7 +232,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
     ),
     "THRESHOLDS": (
-        lambda value: isinstance(value, dict),  # _wrong_thresholds checks its contents
+        lambda value: isinstance(value, dict),  # ``_check_thresholds`` checks its contents
         f"a dict with positive seconds, timedeltas or None for any of {', '.join(conf.THRESHOLDS)}, "
         'and under "queues" such a dict for each queue that differs',
     ),

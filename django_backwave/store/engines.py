@@ -1,4 +1,4 @@
-"""Chooses the engine for a worker's busiest statements, so that the rest of the store names no vendor."""
+"""Chooses the engine (PostgreSQL or portable) that runs a worker's most frequent queries."""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
@@ -28,14 +28,14 @@ class SettleAndClaim(Protocol):
         using: str,
         now: datetime | None,
     ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
-        """Return the results of both."""
+        """Return the settle's verdicts and the claim's result."""
 
 
 class Engine(Protocol):
-    """The functions of ``portable/engine.py`` and ``postgres/engine.py``. mypy holds both to these."""
+    """The interface of ``portable/engine.py`` and ``postgres/engine.py``, which mypy checks for both."""
 
     def insert(self, jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-        """Insert jobs that were enqueued at an instant."""
+        """Insert jobs, with ``at`` as their enqueue time."""
 
     def insert_latches(
         self, parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str
@@ -43,7 +43,7 @@ class Engine(Protocol):
         """Insert a latch for each pair of parent and child."""
 
     def scan(self, queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
-        """Return the queues with ready jobs, each with the seconds until its first is due."""
+        """Return the queues with ready jobs, each with the seconds until its earliest job is due."""
 
     def claim(self, request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
         """Lease due jobs, and return them in any order."""
@@ -70,14 +70,14 @@ class Engine(Protocol):
         using: str,
         now: datetime | None,
     ) -> dict[AttemptKey, Verdict]:
-        """Write the settlements that pass the fence, and return a verdict for those only.
+        """Write the settlements that pass the fence, and return verdicts only for the written ones.
 
-        It skips locked rows, and jobs that have children unless ``with_parents`` is set.
+        Skips locked rows. Also skips jobs that have children, unless ``with_parents`` is set.
         """
 
     @property
     def settle_and_claim(self) -> SettleAndClaim | None:
-        """None if the database needs separate statements."""
+        """The function that settles and claims in one statement, or None if the database has none."""
 
     def complete(
         self, settlement: Settlement, *, worker: str, using: str, now: datetime | None
@@ -85,7 +85,7 @@ class Engine(Protocol):
         """Write an atomic job's success through the fence, in the handler's transaction."""
 
     def list_lanes(self, queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
-        """Return a page of a queue's lanes, last first, and whether there may be more."""
+        """Return a page of a queue's lane names in descending order, and whether there may be more."""
 
     def read_heads(
         self,

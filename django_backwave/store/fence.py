@@ -1,7 +1,7 @@
 """The fence (G4): a write to a job applies only while (worker, attempt) holds its unexpired lease.
 
-Every outcome, renewal and release starts from one of two equal guards: ``held`` for the ORM, and ``GUARD``
-for PostgreSQL's batches. All four columns belong to the row that is updated.
+Every outcome, renewal and release uses one of two equivalent guards: ``held_leases`` for the ORM, and
+``GUARD`` for PostgreSQL's batches. Both check only four columns of the row that is being updated.
 
 The attempt is checked because a worker may claim a job again while its old thread still runs. The worker is
 checked because a database that was restored from a backup may give one attempt number to a second worker.
@@ -21,17 +21,17 @@ from django_backwave.store.database import clock
 def held(
     job_ids: Sequence[UUID], attempt: int, worker: str, *, using: str, now: datetime | None = None
 ) -> LeaseQuerySet:
-    """Return the rows among these jobs that the fence lets this worker's attempt write.
+    """Return a queryset of the given jobs whose unexpired lease belongs to this worker and attempt.
 
-    ``held(...).update(...)`` is the fenced write; its row count says how many the fence let through.
+    ``held_leases(...).update(...)`` is the fenced write. Its row count says how many jobs passed the fence.
     """
     leases: LeaseQuerySet = Lease.objects.using(using)
     return leases.of(job_ids).held_by(worker, attempt).live(clock.instant(using, now))
 
 
-#: The same guard for a batch: ``j`` is the job's row, and ``v`` the values given for it. It runs in a
-#: sub-select that locks the row. ``+ 0`` keeps PostgreSQL from using the index of leases, which looks empty
-#: in old statistics and is ten times slower than the primary key.
+#: The same guard as SQL, for a batch: ``j`` is the job's row, and ``v`` holds the values sent for that job.
+#: The guard runs in a subquery that locks the row. ``+ 0`` keeps PostgreSQL from using the lease index,
+#: which looks empty in outdated statistics and is ten times slower than the primary key.
 GUARD = f"""
     j.id = v.id
     AND j.state + 0 = {JobState.RUNNING.value}
@@ -42,17 +42,17 @@ GUARD = f"""
 
 
 def guard_of_one(instant: str) -> str:
-    """Return ``GUARD`` for one job, with the parameters ``id`` and ``attempt``. Every database takes it."""
+    """Return ``GUARD`` for one job, with the parameters ``id`` and ``attempt``. Works on every database."""
     return GUARD.format(instant=instant).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
 
 
 def still_held(
     keys: Collection[AttemptKey], worker: str, *, using: str, now: datetime | None = None
 ) -> set[AttemptKey]:
-    """Return which attempts still hold a live lease by the committed rows, without any lock.
+    """Return the attempts that still hold an unexpired lease. Reads committed rows, and takes no locks.
 
-    Call this for attempts that a fenced write did not match. If one still holds its lease, the write only
-    skipped its row, as it does when somebody else has locked it. The others were refused by the fence.
+    Call this for attempts that a fenced write did not match. If an attempt still holds its lease, the write
+    only skipped its row, for example because the row was locked. The fence has refused the other attempts.
     """
     leases: LeaseQuerySet = Lease.objects.using(using)
     rows = (

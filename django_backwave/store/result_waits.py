@@ -17,15 +17,14 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.database.transactions import is_pooled
 
-#: Connections that the waits of one process listen on at most; the others look from time to time.
+#: The maximum number of listening connections per process. Further ``wait()`` calls poll instead.
 MOST_LISTENERS = 8
 
-#: Seconds to connect in.
 CONNECT_TIMEOUT = 5
 
 
 class Newest(NamedTuple):
-    """The generation to which a key leads. ``settled_as``: how it ended, once its job has been pruned."""
+    """The latest generation of a key. ``settled_as`` is its final state, set once its job is pruned."""
 
     job_id: UUID
     name: str
@@ -35,14 +34,14 @@ class Newest(NamedTuple):
 
 
 def is_hidden(using: str) -> bool:
-    """Whether no worker can see what this connection writes: it is inside a test's transaction."""
+    """Whether this connection is inside a test's transaction, so that no worker can see its writes."""
     return connections[using].in_atomic_block
 
 
 def stand(job_id: UUID, *, using: str) -> JobState | None:
-    """Return the state of a job, None if there is no such job: one read by primary key.
+    """Return a job's state, or None if the job doesn't exist. This is one read by primary key.
 
-    A connection that was lost since it was last used is replaced once. Raises whatever the read does.
+    If the connection was lost since its last use, reconnects and retries once. Other errors propagate.
     """
     try:
         return _stand(job_id, using)
@@ -60,7 +59,7 @@ def _stand(job_id: UUID, using: str) -> JobState | None:
 
 
 def newest(queue: str, key: str, *, using: str) -> Newest | None:
-    """Return the last generation of a key, None if the key has been forgotten, or never was."""
+    """Return the latest generation of a key, or None if the key has expired or has never existed."""
     row = Key.objects.using(using).filter(pk=Key.id_of(queue, key)).first()
     if row is None:
         return None
@@ -72,12 +71,12 @@ def newest(queue: str, key: str, *, using: str) -> Newest | None:
 def mark(job_id: UUID, *, using: str) -> bool:
     """Mark a job as awaited, and return whether its end will send a notification.
 
-    False: it has ended, or somebody else has locked its row. Waits for nobody.
+    Never blocks. Returns False if the job has already ended, or if another transaction has locked its row.
     """
     with writing(using):
         jobs = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED)
-        free = skip_locked(jobs, using=using).values_list("awaited", flat=True)
-        for awaited in free:
+        unlocked = skip_locked(jobs, using=using).values_list("awaited", flat=True)
+        for awaited in unlocked:
             if not awaited:
                 jobs.update(awaited=True)
             return True
@@ -88,19 +87,19 @@ _free_listeners = threading.BoundedSemaphore(MOST_LISTENERS)
 
 
 class EndListener:
-    """Hears of the ends of jobs that are marked as awaited, on a connection of its own."""
+    """Listens on a dedicated connection for notifications that awaited jobs have ended."""
 
     @classmethod
     def lent(cls, alias: str) -> EndListener | None:
-        """Connect and listen, and return that; None if there are ``MOST_LISTENERS`` already.
+        """Open a listener, or return None if the process already has ``MAX_LISTENERS`` of them.
 
-        Raises whatever the connection does.
+        Connection errors propagate.
         """
         if not _free_listeners.acquire(blocking=False):
             return None
         connection = _own_connection(alias)
         try:
-            if is_pooled(connection):  # a LISTEN would stay on a session that others get
+            if is_pooled(connection):  # the LISTEN would stay on a session that other clients reuse
                 raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
             return cls(connection, notify.Subscription(alias, channels=[notify.ENDED], connection=connection))
         except BaseException:
@@ -111,19 +110,19 @@ class EndListener:
     def __init__(self, connection: BaseDatabaseWrapper, subscription: notify.Subscription) -> None:
         self._raw, connection.connection = connection.connection, None
         self._subscription = subscription
-        self._descriptor = subscription.fileno()  # which a lost connection forgets
+        self._descriptor = subscription.fileno()  # saved, because a lost connection no longer reports it
         self._closing = threading.Lock()
 
     def fileno(self) -> int:
-        """Return the descriptor of the socket, which is readable when there may be something to hear."""
+        """Return the socket's file descriptor, which becomes readable when a notification may have come."""
         return self._descriptor
 
     def hears_of(self, job_id: UUID) -> bool:
-        """Whether the end of a job has been told by now. Never waits; raises if the connection is lost."""
+        """Whether the job's end has been notified. Never blocks. Raises if the connection is lost."""
         return str(job_id) in self._subscription.heard()
 
     def wait_for(self, job_id: UUID, seconds: float) -> None:
-        """Wait until the end of a job is told, but no longer than that. Raises if the connection is lost."""
+        """Wait up to ``seconds`` for a notification of the job's end. Raises if the connection is lost."""
         end = clock.monotonic() + seconds
         with selectors.DefaultSelector() as selector:
             selector.register(self, selectors.EVENT_READ)
@@ -132,7 +131,7 @@ class EndListener:
                     return
 
     def close(self) -> None:
-        """Close the connection, from whatever thread, the first time that this is called."""
+        """Close the connection. Any thread may call this, and repeated calls do nothing."""
         if self._closing.acquire(blocking=False):
             with contextlib.suppress(Exception):
                 self._raw.close()
@@ -140,7 +139,7 @@ class EndListener:
 
 
 def _own_connection(alias: str) -> BaseDatabaseWrapper:
-    """Return a connection beside the thread's own, from no pool, and open for as long as it is wanted."""
+    """Return a new connection that is separate from the thread's own, unpooled, and without an age limit."""
     connection = connections[alias].copy()
     settings: dict[str, Any] = connection.settings_dict
     settings |= {"AUTOCOMMIT": True, "CONN_MAX_AGE": None}

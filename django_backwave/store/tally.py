@@ -1,4 +1,4 @@
-"""Writes the tally, the counts of attempts over time. A writer locks ``LOCK_ROW``, or gives up at once."""
+"""Writes the tally: the counts of attempts over time. A writer locks ``LOCK_ROW``, or fails immediately."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,31 +15,31 @@ from django_backwave.store.database.locking import lock_wait, skip_locked, writi
 
 LOCK_ROW = UUID(int=1)
 
-#: Seconds to wait for a row that somebody else has locked.
+#: How long to wait for a row that another transaction has locked.
 LOCK_WAIT = 0.5
 
-#: The most rows that one roll-up moves, or deletes of one span.
+#: The maximum number of rows that one roll-up moves, and that it deletes per span.
 SLICE = 5_000
 
-#: Only an edit by hand leads to a higher count. It is cut, or a sum could overflow and stop every roll-up.
+#: Higher counts, which only a manual edit can cause, are capped. An overflowing sum would stop every roll-up.
 MOST = 2**53
 
 _NUMBERS = ("count", "seconds", "waited")
 
 
 class TallyLocked(Exception):
-    """Another process is writing, so nothing was written."""
+    """Another process holds the tally's lock, so nothing was written."""
 
 
 def add(sums: Sums, *, using: str) -> None:
-    """Add to the fresh minutes, all or nothing. Raises TallyLocked."""
+    """Add sums to the per-minute rows that are not rolled up yet, atomically. Raises TallyLocked."""
     with _locked(using):
         rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
         _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
 
 
 def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
-    """Count the copies of a broker queue. It needs no lock, because no roll-up moves these rows."""
+    """Count a broker queue's duplicate messages. Needs no lock, because roll-ups don't move these rows."""
     counts = {SAME: same, DIFFERENT: different}
     sums: Sums = {Kind(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count}
     with writing(using):
@@ -49,7 +49,8 @@ def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
 def roll_up(*, using: str) -> None:
     """Move finished minutes into the longer spans, and delete old rows. Raises TallyLocked.
 
-    So a total changes once a minute and not with each write, which matters while a backup holds old versions.
+    This way a total changes once per minute instead of at each write. That matters while a running backup
+    makes the database keep old row versions.
     """
     rows, minute = Tally.objects.using(using), minute_of(clock.read(using))
     finished = rows.filter(span=Span.FRESH).exclude(minute=minute).readable()
@@ -80,7 +81,7 @@ def _locked(using: str) -> Iterator[None]:
 
 
 def _add(span: Span, sums: Sums, using: str) -> None:
-    """Insert rows or add to them. Django's upsert can only replace."""
+    """Insert rows, or add to the existing ones. Django's upsert can only replace values."""
     connection = connections[using]
     quote = connection.ops.quote_name
     table, columns = quote(Tally._meta.db_table), ("id", "span", *Kind._fields, *_NUMBERS)

@@ -1,1 +1,1 @@
-"""Leases due jobs to a worker, and releases those of a claim whose reply was lost. Start at ``claim.py``."""
+"""Leases due jobs to a worker, and releases the leases of a lost claim reply. Start at ``claim.py``."""

@@ -2,7 +2,7 @@
 
 Within a queue, the highest priority comes first, then the earliest due time, then the lowest id. Both engines
 search one priority at a time. So each search is one range of the index on (queue, priority, due time), and
-reads no job that is due only later. On MySQL, a sort without an index would also lock all that it reads.
+reads no job that isn't due yet. On MySQL, a sort without an index would also lock every row that it reads.
 """
 
 from collections.abc import Sequence
@@ -17,26 +17,27 @@ from django_backwave.store.engines import engine
 
 @quarantining_unreadable
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None = None) -> ClaimResult:
-    """Claim up to ``request.limit`` due jobs for a worker. ``now`` None means the database's clock.
+    """Claim up to ``request.limit`` due jobs for a worker. If ``now`` is None, the database's clock is used.
 
-    Each becomes RUNNING, with the next attempt number and a lease. No two claims ever return the same
-    attempt, because rows that somebody else has locked are left out. Three kinds of due job are not leased:
+    Each job becomes RUNNING, with the next attempt number and a lease. Two claims never return the same
+    attempt, because a claim skips locked rows. Three kinds of due jobs are not leased, but reported in the
+    result:
 
-    - One that is past its expiry becomes CANCELLED: ``expired``.
-    - One that was enqueued with a limit becomes WAITING in its lane: ``moved_to_lanes``.
-    - One that can't be prefetched stays READY once ``request.slots`` are used up. ``skipped`` counts those.
+    - ``expired``: a job that is past its expiry becomes CANCELLED.
+    - ``moved_to_lanes``: a job that was enqueued with a limit becomes WAITING in its lane.
+    - ``skipped``: a job that can't be prefetched stays READY once ``request.slots`` are used up.
 
-    If a row can't be read, as after an edit by hand, the decorator quarantines it and claims again.
+    If a row is unreadable, for example after a manual edit, the decorator quarantines it and claims again.
     """
     request = with_windows(request, using=using, now=now)
     return sorted_result(request, engine(using).claim(request, worker=worker, using=using, now=now))
 
 
 def with_windows(request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimRequest:
-    """Bound a claim that skips paused job names to a window of the due jobs of each priority.
+    """If the request skips paused job names, limit its search to one window of due jobs per priority.
 
-    Without that, each claim would read all the paused jobs at the head of the queue. Such a request has no
-    ``more_queues``.
+    Without windows, each claim would read all the paused jobs at the head of the queue. A request with
+    ``skip_names`` never has ``more_queues``.
     """
     if not request.skip_names:
         return request
@@ -48,10 +49,10 @@ def with_windows(request: ClaimRequest, *, using: str, now: datetime | None = No
 
 
 def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
-    """Sort the jobs by the request's queues and within each, and move ``start_after`` past used-up windows.
+    """Sort the claimed jobs into queue order, and move ``start_after`` past the windows that are exhausted.
 
-    Without windows, the driver works out the next ``start_after`` from the jobs. It also drops that hint from
-    time to time, so jobs that were locked or came due behind it are found later.
+    Without windows, the driver computes the next ``start_after`` from the jobs. The driver also resets that
+    hint from time to time, so that it finds earlier jobs that were locked or not yet due.
     """
     rank = {queue: number for number, queue in enumerate(request.queues)}
     result.jobs.sort(key=lambda job: (rank[job.queue], -job.priority, job.due_at, job.job_id.int))
@@ -64,8 +65,8 @@ def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
 
 @quarantining_unreadable
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = None) -> ScanResult:
-    """Find the queues with ready jobs. None asks for all queues.
+    """Find the queues with ready jobs. If ``queues`` is None, all queues are checked.
 
-    It takes one index step for each pair of queue and priority: this is the whole cost of an idle poll.
+    This takes one index lookup per pair of queue and priority, which is the whole cost of an idle poll.
     """
     return engine(using).scan(queues, using=using, now=now)

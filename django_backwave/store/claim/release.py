@@ -1,4 +1,4 @@
-"""Release of what a worker holds without knowing it: claims whose reply was lost."""
+"""Releases the leases that a worker holds without knowing it, because the reply to its claim was lost."""
 
 from collections.abc import Collection
 from datetime import datetime
@@ -21,14 +21,14 @@ from django_backwave.store.database.locking import skip_locked, writing
 def release_unknown(
     known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
 ) -> list[AttemptKey]:
-    """Hand back every job that this worker holds except for the known attempts; return those handed back.
+    """Release every lease of this worker except the ``known`` attempts, and return the released attempts.
 
-    Call this only while the worker has no claim under way. It counts no failure, and skips locked rows, which
-    ``holds_unknown`` finds. A job whose cancel was requested becomes CANCELLED.
+    Call this only while the worker has no claim in progress. No failure is counted. Locked rows are skipped,
+    and ``has_unknown_leases`` finds them. A job whose cancel was requested becomes CANCELLED.
     """
     with writing(using):
-        # Ordered like the index of leases. A worker's connection avoids sorts, and for any other order it
-        # would read all jobs.
+        # Use the order of the lease index. A worker's connection disables sorts, so any other order would
+        # make it scan all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
         rows = skip_locked(leases, using=using).values_list(
             "pk", "attempt", IsNull(F("cancel_requested_at"), False)
@@ -47,20 +47,20 @@ def release_unknown(
 def holds_unknown(
     known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
 ) -> bool:
-    """Whether this worker holds a live lease of an attempt that it does not know."""
+    """Whether this worker holds an unexpired lease for an attempt that is not in ``known``."""
     leases: LeaseQuerySet = Lease.objects.using(using)
     held = leases.held_by(worker).live(clock.instant(using, now)).values_list("pk", "attempt")
     return any(AttemptKey(*row) not in known for row in held)
 
 
-#: ``failures`` is a dummy: ``_hand_back`` keeps the row's own count.
+#: ``failures`` is a dummy: ``_release_lease`` keeps the row's own count.
 _BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
 
 
 def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
     kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
     values = end_columns.decided(decision, clock.read(using, now), using) | kept
-    # A start is on record only if a failover has lost the outcome of an attempt that did run.
+    # ``started_at`` is set only if the attempt did run, and a failover has lost its outcome.
     values["unstarted"] = Case(When(started_at=None, then=Job.one_more_unstarted()), default="unstarted")
     count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
     failpoint("release: row written")

@@ -1,1 +1,1 @@
-"""Record types, columns and queries that several stages of a job's life share with the two engines."""
+"""Record types, column values and queries that the lifecycle stages and the two engines share."""

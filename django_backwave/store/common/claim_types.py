@@ -1,4 +1,4 @@
-"""What a claim asks the store for, and what it and a scan get back."""
+"""The request type of a claim, and the result types of a claim and a scan."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from django_backwave.store.common.paused_names import Windows
 class ScanResult(NamedTuple):
     """What a scan has found."""
 
-    due: dict[str, float]  # by queue: the seconds until its earliest ready job is due, zero or less if it is
-    may_have_lanes: bool = True  # False if no job waits at all, so that a listing would find nothing
+    due: dict[str, float]  # by queue: seconds until its earliest ready job is due; <= 0 if it is due now
+    may_have_lanes: bool = True  # False if no job is WAITING, so that listing lanes would find nothing
 
 
 class ClaimRequest(NamedTuple):
@@ -25,13 +25,13 @@ class ClaimRequest(NamedTuple):
 
     queue: str
     limit: int
-    slots: int  # the worker's free slots: at most so many of the jobs may be ones that can't be prefetched
+    slots: int  # the worker's free slots, which limit the number of jobs that can't be prefetched
     lease: float  # seconds, for jobs without a lease of their own
-    skip_names: tuple[str, ...] = ()  # the paused job names, and those of ``unable``
-    start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
-    windows: Windows | None = None  # where to search while names are paused; ``with_windows()`` sets it
-    more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
-    unable: frozenset[str] = frozenset()  # for lanes only: the names that this worker alone skips
+    skip_names: tuple[str, ...] = ()  # the paused job names, plus the names in ``unable``
+    start_after: tuple[QueuePosition, ...] = ()  # where earlier claims stopped, at most one per priority
+    windows: Windows | None = None  # where to search while names are paused; set by ``add_search_windows()``
+    more_queues: tuple[str, ...] = ()  # further queues to claim from, in order, if ``queue`` has too few jobs
+    unable: frozenset[str] = frozenset()  # for lanes only: the job names that only this worker skips
 
     @classmethod
     def of(cls, command: Claim, *, lease: float) -> ClaimRequest:
@@ -54,15 +54,15 @@ class ClaimRequest(NamedTuple):
 
 
 class ClaimResult(NamedTuple):
-    """The jobs that a claim has leased, and what became of the other due jobs that it met."""
+    """The jobs that a claim has leased, and what happened to the other due jobs that it found."""
 
     jobs: list[Claimed]
     expired: list[ExpiredJob]  # cancelled, because they had not started in time
     skipped: int = 0  # how many stay READY, because they can't be prefetched and no slot was free
-    start_after: tuple[QueuePosition, ...] = ()  # for the next request; unchanged if it found no new one
+    start_after: tuple[QueuePosition, ...] = ()  # the hint for the next request; may be unchanged
     moved_to_lanes: tuple[tuple[str, str], ...] = ()  # queue and lane of each job that must wait for a limit
     needs_release: bool = False  # the worker holds leases that are not in ``jobs``, and must hand them back
-    more: bool = False  # from lanes only: the next claim may find a job at once
+    more: bool = False  # from lanes only: an immediate next claim may find a job
     again_in: float = math.inf  # from lanes only: seconds until a limit may let a job start
 
     @property

@@ -1,9 +1,9 @@
-"""The columns to write when a job ends, including those that pass the news on to whoever waits for it.
+"""The column values to write when a job ends, including those that notify its waiters and children.
 
-Every UPDATE that can end a job takes its columns from here: ORM statements through ``following``, and
-PostgreSQL's batches through ``following_sql``. Two flags on the job's row say that somebody depends on its
-end, so other jobs cost nothing extra. If ``awaited`` is set, the UPDATE notifies the callers of ``wait()``.
-If ``latching`` is set, the job has children, and the UPDATE changes it to MUST_UNBLOCK.
+Every UPDATE that can end a job takes its columns from here: ORM statements through ``dependent_columns``, and
+PostgreSQL's batches through ``dependent_columns_sql``. Two flags on the job's row show that something depends
+on its end, so jobs without them need no extra work. If ``awaited`` is set, the UPDATE notifies the callers of
+``wait()``. If ``latching`` is set, the job has children, and the UPDATE changes the flag to MUST_UNBLOCK.
 """
 
 from collections.abc import Sequence
@@ -24,12 +24,12 @@ from django_backwave.models.fields import ExactTextField
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import is_postgres
 
-#: A job that an operator has discarded. A requeue clears the cause, and every other cancel writes its own.
+#: Matches jobs that an operator has discarded. A requeue clears the cause, and other cancels write their own.
 DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 
 def following(using: str, where: Q | None = None) -> dict[str, Any]:
-    """Return what an UPDATE must also write for jobs that end: all rows, or those matching ``where``."""
+    """Return the UPDATE values that signal waiters and children, for all rows or those matching ``where``."""
     values: dict[str, Any] = {"latching": RawSQL(_flagging("", "true"), [], SmallIntegerField())}  # noqa: S611
     if is_postgres(using) and notify.enabled():
         values["awaited"] = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
@@ -39,7 +39,7 @@ def following(using: str, where: Q | None = None) -> dict[str, Any]:
 
 
 def following_sql(has_ended: str, *, notifies: bool) -> str:
-    """Return ``following`` as SQL for SET, for rows ``j`` where ``has_ended``. It needs ``PARAMETERS``."""
+    """Return ``dependent_columns`` as a SET clause for rows ``j`` with ``has_ended``. Bind ``PARAMETERS``."""
     awaited = _notifying("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
     return f"awaited = {awaited}, latching = {_flagging('j.', has_ended)}"
 
@@ -58,7 +58,7 @@ def _notifying(channel: str, row: str, has_ended: str) -> str:
 
 
 def decided(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
-    """Return the columns that end a lease as decided, which may also end the job."""
+    """Return the column values that end a lease and apply a decision, which may also end the job."""
     has_ended = decision.state.is_terminal
     values: dict[str, Any] = {
         "failures": decision.failures,
@@ -81,7 +81,7 @@ def ended(state: JobState, cause: str, at: datetime | Expression, using: str) ->
 def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
     """Return the columns that cancel the rows that match ``where``, and leave the others alone.
 
-    Write these last, because MySQL assigns from left to right.
+    Put these last in the UPDATE, because MySQL assigns from left to right.
     """
     return {
         "finished_at": Case(When(where, then=at), default=F("finished_at")),
@@ -96,11 +96,11 @@ def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
 
 
 def discarding(at: Any, using: str, *, done: bool) -> dict[str, Any]:
-    """Return the columns that discard a job. It ends anew, so that it is not pruned right away."""
+    """Return the columns that discard a job. ``finished_at`` is reset, so that it isn't pruned right away."""
     return {
         "state": CANCELLED,
         "finished_at": at,
-        "started_at": None,  # or the time until the discard would count as its run time
+        "started_at": None,  # otherwise the time until the discard would count as run time
         "cause": Concat(Value(DONE_CAUSE if done else DISCARD_CAUSE), "cause", output_field=ExactTextField()),
         **following(using),
     }
@@ -120,5 +120,5 @@ def cancel_expired(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list
     jobs = Job.objects.using(using).filter(pk__in=job_ids, expires_at__lte=at)
     jobs.filter(state__in=PENDING).update(**ended(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
     # Read back which ones we cancelled: without row locks, somebody else may have changed a job first.
-    ours = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
-    return list(starmap(ExpiredJob, ours.values_list("pk", "name")))
+    cancelled = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
+    return list(starmap(ExpiredJob, cancelled.values_list("pk", "name")))

@@ -1,9 +1,9 @@
-"""Claim while job names are paused: look past them, a bounded number of jobs at a time.
+"""Lets a claim skip paused job names while reading only a bounded number of jobs.
 
-No index leads to "the first due job of any other name", and none is worth its cost in every claim. So a
-claim searches one window of at most ``WINDOW`` jobs of each priority, and returns where the window ends; the
-next claim begins there. Getting past 100,000 paused jobs at the head of a queue takes 100 claims, which a
-worker repeats once in a while.
+No index finds "the first due job with any other name", and one would slow down every claim. So a claim
+searches one window of at most ``WINDOW_SIZE`` jobs per priority, and returns where the window ends. The next
+claim begins there. Getting past 100,000 paused jobs at the head of a queue takes 100 claims, and a worker
+restarts from the head from time to time.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,7 +19,7 @@ from django_backwave.models import Job
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 
-#: How many jobs of each priority one claim looks at.
+#: How many jobs per priority one claim examines.
 WINDOW = 1000
 
 #: The lookups that select one range of the claim's index.
@@ -71,7 +71,7 @@ def find_windows(
 
 
 def _end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
-    """Return the position of the ``WINDOW``-th due job beyond ``after``, or None if there are fewer."""
+    """Return the position of the ``WINDOW_SIZE``-th due job beyond ``after``, or None if there are fewer."""
     room = WINDOW
     for index_range in _index_ranges(after, None):
         positions = due.filter(**index_range).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
@@ -84,7 +84,7 @@ def _end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> Queu
 def _index_ranges(after: QueuePosition | None, end: QueuePosition | None) -> Iterator[IndexRange]:
     """Split the positions beyond ``after`` and up to ``end`` into ranges of the claim's index, in order.
 
-    Many jobs may be due at the same instant, so a position is (due_at, id). Not every database can serve a
+    Many jobs may have the same due time, so a position is (due_at, id). Not every database can serve a
     comparison of such pairs, or the equivalent OR, from one range of an index.
     """
     between: IndexRange = {}

@@ -8,7 +8,7 @@ from django_backwave.models.readable import Readable, require
 
 
 def waiting_jobs(using: str) -> Readable[Job]:
-    """Return the jobs that wait for others, or in a lane."""
+    """Return the WAITING jobs, which wait for other jobs or for a limit."""
     return Job.objects.using(using).filter(state=WAITING)
 
 
@@ -23,7 +23,7 @@ def ready_jobs(using: str) -> Readable[Job]:
 
 
 def priorities(queue: str, using: str) -> Iterator[int]:
-    """Yield the distinct priorities of a queue's ready jobs, highest first, one index step each."""
+    """Yield the distinct priorities of a queue's ready jobs, highest first, with one index lookup each."""
     jobs = ready_jobs(using).filter(queue=queue).order_by("-priority").values_list("priority", flat=True)
     priority = jobs.first()
     while priority is not None:
@@ -33,7 +33,7 @@ def priorities(queue: str, using: str) -> Iterator[int]:
 
 
 def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
-    """Yield these queues, or all that have ready jobs, one index step each."""
+    """Yield the given queues. For None, yield all queues with ready jobs, with one index lookup each."""
     if queues is not None:
         yield from queues
         return

@@ -1,4 +1,4 @@
-"""Reads what the jobs have left that ``store/maintenance/keep_option.py`` has pruned."""
+"""Reads the outcomes of jobs that ``store/maintenance/keep_option.py`` has already pruned."""
 
 from collections.abc import Collection
 from uuid import UUID
@@ -8,7 +8,7 @@ from django_backwave.models import Operation
 
 
 def succeeded(job_ids: Collection[UUID], *, deliveries: bool = True, using: str) -> set[UUID]:
-    """Return those of some missing jobs that are known to have succeeded. That is known for about a day."""
+    """Return the pruned jobs among these ids that are known to have succeeded. Records last about a day."""
     digests = [SUCCEEDED_AND_PRUNED, DELIVERED] if deliveries else [SUCCEEDED_AND_PRUNED]
     rows = Operation.objects.using(using).filter(pk__in=job_ids, digest__in=digests)
     return set(rows.values_list("pk", flat=True))

@@ -1,7 +1,7 @@
 """Quarantines jobs that hold unreadable values, so that one such row can't stop its whole queue.
 
-Workers don't look for them until a read has failed. The job's cause keeps the old values, and readable ones
-replace them, so that operators can see the job and requeue it.
+Workers only search for such jobs after a read has failed. The unreadable values are quoted in the job's cause
+and replaced with readable ones, so that operators can see the job and requeue it.
 """
 
 from collections.abc import Callable
@@ -27,15 +27,18 @@ from django_backwave.store.database.locking import writing
 
 logger = get_logger("store")
 
-#: How many jobs are quarantined before a read is retried, and how many characters of a value a cause quotes.
-SLICE, SHOWN = 100, 100
+#: How many jobs are quarantined before the failed read is retried.
+SLICE = 100
+
+#: How many characters of an unreadable value are quoted in the job's cause.
+SHOWN = 100
 
 
 def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
     """Decorate a store function: if it fails on unreadable jobs, quarantine them and call it again.
 
     The function must open its own transaction, if it needs one. Its keyword arguments ``using``, ``now`` and
-    ``dead`` (the name of a worker whose process has ended) are also passed to ``set_aside``.
+    ``dead`` (the name of a worker whose process has ended) are passed on to ``quarantine_unreadable_jobs``.
     """
 
     @wraps(read)
@@ -52,7 +55,10 @@ def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, R
 
 
 class Row(NamedTuple):
-    """An unreadable job. ``address`` finds it even if its id is malformed; ``texts`` has the bad values."""
+    """An unreadable job. ``address`` locates its row even if the id is malformed.
+
+    ``texts`` maps each unreadable field to its raw value as a string.
+    """
 
     address: Any
     id: str
@@ -88,19 +94,19 @@ def _text(value: object) -> str:
 
 
 def set_aside(*, dead: str | None = None, using: str, now: datetime | None = None) -> int:
-    """Quarantine some unreadable jobs that no live attempt holds, and return how many.
+    """Quarantine a batch of unreadable jobs that are not running under a live lease, and return how many.
 
     Finished jobs are left alone, unless their id is malformed: such a row gets a new id.
     """
     at = clock.read(using, now)
-    lost = Q(lease_expires_at__lte=at) | (Q(worker=dead) if dead else Q())
-    free = Q(state__in=PENDING) | Q(lost, state=RUNNING)
+    lease_is_lost = Q(lease_expires_at__lte=at) | (Q(worker=dead) if dead else Q())
+    eligible = Q(state__in=PENDING) | Q(lease_is_lost, state=RUNNING)
     if at_risk([Job._meta.pk], using):
-        free |= Q(Unreadable("id"))
-    return sum(_quarantine(row, free, at, using) for row in find(free, SLICE, using=using))
+        eligible |= Q(Unreadable("id"))
+    return sum(_quarantine(row, eligible, at, using) for row in find(eligible, SLICE, using=using))
 
 
-def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
+def _quarantine(row: Row, eligible: Q, at: datetime, using: str) -> int:
     old = ", ".join(f"{field.name} ({text[:SHOWN]!a})" for field, text in row.texts.items())
     values = {field.name: _instead(field, row, at, using) for field in row.texts}
     values |= {"worker": "", "lease_expires_at": None}
@@ -108,7 +114,7 @@ def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
         JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using
     )
     with writing(using):
-        count: int = _addressed(using).filter(free, address=row.address).update(**values)
+        count: int = _addressed(using).filter(eligible, address=row.address).update(**values)
         if count:
             react([values.get("id") or UUID(row.id)], using=using, now=at)
     if count:
@@ -122,7 +128,7 @@ def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
 def _instead(field: Any, row: Row, at: datetime, using: str) -> Any:
     """Return the value that replaces an unreadable one."""
     if field.name == "attempt" and Job._meta.pk not in row.texts:
-        # The fence needs the number never to fall below a recorded one.
+        # The fence relies on the attempt number never falling below one in the job's history.
         return Attempt.objects.using(using).filter(job_id=row.id).aggregate(last=Max("number"))["last"] or 0
     if field.null or field.has_default():
         return field.get_default()

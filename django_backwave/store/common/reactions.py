@@ -1,6 +1,6 @@
-"""Enqueues the reactions to dead letters, in the transaction that gives the jobs up.
+"""Enqueues the reactions to dead letters, in the transaction that dead-letters or quarantines the jobs.
 
-A job's own reaction stands in its row, because the worker that gives it up may not have its code.
+A job's own reaction is stored in its row, because the worker that ends the job may not have the job's code.
 """
 
 from collections.abc import Collection
@@ -30,7 +30,7 @@ def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None)
     if not job_ids:
         return
     dead = Job.objects.using(using).filter(pk__in=job_ids).exclude(reaction=IS_REACTION)
-    # An unreadable value must cost neither the outcome nor the alarm.
+    # Read an unreadable value as NULL, so that it blocks neither the job's outcome nor the other reaction.
     own, headers = (
         Case(When(Unreadable(name), then=None), default=Job.as_stored(name), output_field=TextField())
         if at_risk([Job._meta.get_field(name)], using)
@@ -38,8 +38,8 @@ def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None)
         for name in ("reaction", "headers")
     )
     new = [
-        job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=sent_along)
-        for pk, text, sent_along in dead.values_list("pk", own, headers)
+        job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=job_headers)
+        for pk, text, job_headers in dead.values_list("pk", own, headers)
         for job in _reactions(pk, text)
     ]
     if new:
@@ -51,24 +51,24 @@ def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None)
 
 
 def _reactions(job_id: UUID, own: str | None) -> list[NewJob]:
-    """Return the project's reaction and the job's own, but one job name only once."""
+    """Return the project-wide reaction and the job's own. If both have the same job name, the job's wins."""
     found = {}
     for source in (for_all, lambda: own):
         try:
             if text := source():
                 job = from_json(new_id(), decode_json(text))
                 found[job.name] = job
-        except Exception:  # or no sweep would ever get past this job
+        except Exception:  # otherwise every sweep would fail on this job
             logger.exception("action=reaction_failed job=%s: its reaction can't be read", job_id)
     return list(found.values())
 
 
 def for_all() -> str | None:
-    """Return the reaction that the settings name, as a row would store it. Raises ImproperlyConfigured."""
+    """Return the ``ON_DEAD_LETTER`` reaction, encoded as in a job's row. Raises ImproperlyConfigured."""
     path = conf.value("ON_DEAD_LETTER")
     try:
         return None if path is None else str(import_string(path).as_reaction())
-    except Exception as error:  # whatever the module does when it is imported
+    except Exception as error:  # importing the user's module may raise anything
         raise ImproperlyConfigured(
             f"BACKWAVE['ON_DEAD_LETTER'] must be the dotted path of a job that takes a job's id, got "
             f"{path!r}: {error}"

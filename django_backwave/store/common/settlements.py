@@ -29,7 +29,8 @@ class Settlement(NamedTuple):
     """What a settle writes for one report. The engine overrides ``decision`` if a cancel was requested.
 
     ``recorded``: whether the attempt gets a row in the job's history. ``progress`` is JSON text.
-    ``unstarted``: whether it ended before its handler's start and without a failure, and so gets no number.
+    ``unstarted``: whether the attempt ended without a failure before its handler started. Such an attempt
+    gets no start number.
     """
 
     key: AttemptKey
@@ -53,7 +54,7 @@ class Settlement(NamedTuple):
         return None if after is None else clock.after(self.report.job.claimed_at, after)
 
     def bare(self) -> Settlement:
-        """Return a copy without attempt row, tags and progress, for when the database refuses those."""
+        """Return a copy without the attempt row, tags and progress, for when the database rejects them."""
         return self._replace(recorded=False, tags=(), progress=None)
 
 
@@ -71,7 +72,7 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
 
 
 class CompletionResult(Enum):
-    """What came of an atomic job's fenced UPDATE."""
+    """The result of an atomic job's fenced UPDATE."""
 
     STALE = auto()  # the fence refused
     DONE = auto()
@@ -115,10 +116,10 @@ def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, A
     """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
     decision = group[0].decision
     now = Value(at, output_field=InstantField())
-    # A limited job may have waited for its limit, and was not late for that.
+    # A job in a lane may have waited for its limit, and that wait doesn't count as lateness.
     first_due = Coalesce("first_due_at", Case(When(lane=None, then="due_at"), default=now))
     values = {
-        "first_due_at": first_due if decision.stays_late else None,  # first: MySQL would read the new due_at
+        "first_due_at": first_due if decision.stays_late else None,  # before due_at: MySQL assigns in order
         **end_columns.decided(decision, at, using),
         "output": _output(group[0]),
         "unroutable_since": Coalesce("unroutable_since", now) if decision.unroutable else None,
@@ -155,7 +156,7 @@ def write_history(
 
 
 def trim(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
-    """Delete the oldest attempts and tags of jobs that have too many, which takes more than one attempt."""
+    """Delete the oldest attempts and tags of jobs that have too many. A first attempt needs no trimming."""
     trim_attempts(matched, using=using)
     tagged = (settlement for settlement in settlements if settlement.tags and settlement.key in matched)
     trim_tags([settlement.job_id for settlement in tagged if settlement.key.attempt > 1], using=using)

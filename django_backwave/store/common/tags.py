@@ -17,37 +17,37 @@ BATCH = 500
 
 
 def insert_tags(tags: Mapping[UUID, Sequence[Pair]], *, using: str) -> None:
-    """Insert tags of jobs in the caller's transaction; one that a job has already stays as it is."""
+    """Insert jobs' tags in the caller's transaction, and skip those that a job already has."""
     rows = [Tag(job_id=job_id, key=key, value=value) for job_id in tags for key, value in tags[job_id]]
     if rows:
         Tag.objects.using(using).bulk_create(rows, batch_size=BATCH, ignore_conflicts=True)
 
 
 def trim_tags(job_ids: Iterable[UUID], *, using: str) -> None:
-    """Keep the newest ``KEPT_TAGS`` tags of jobs: one that snoozes forever must not grow forever."""
+    """Keep each job's newest ``KEPT_TAGS`` tags, so that a job that keeps snoozing can't pile up tags."""
     for job_id in job_ids:
         tags = Tag.objects.using(using).filter(job_id=job_id)
-        # Sorted here: a connection of the worker's own sorts nothing, and would read all tags in their order.
+        # Sort in Python. A worker's connection disables sorts, so ORDER BY would scan all tags by id.
         oldest = sorted(tags.values_list("pk", flat=True))[:-KEPT_TAGS]
         if oldest:
             tags.filter(pk__in=oldest).delete()
 
 
 def tagged(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
-    """Return the jobs with a tag, newest first, at most ``limit``: one range of one index."""
+    """Return the ids of up to ``limit`` jobs with a tag, newest first. This reads a single index range."""
     tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
 
 
 def tagged_by_value(key: str, values: Collection[str], *, each: int, using: str) -> list[UUID]:
-    """Return the newest jobs with a key and one of some values, at most ``each`` for a value."""
+    """Return the ids of the newest jobs tagged with ``key`` and one of ``values``, ``each`` per value."""
     place = Window(RowNumber(), partition_by="value", order_by="-job_id")
     tags = Tag.objects.using(using).filter(key=key, value__in=values).annotate(place=place)
     return list(tags.filter(place__lte=each).values_list("job_id", flat=True))
 
 
 def any_tag() -> Subquery:
-    """Return, for a query of jobs, the id of one of the job's tags, or NULL: most have none to read."""
+    """Return a subquery for the id of any one tag of a job. NULL lets callers skip reading its tags."""
     return Subquery(Tag.objects.filter(job_id=OuterRef("pk")).values("pk")[:1])
 
 

@@ -1,1 +1,1 @@
-"""What all statements need of a database: its clock, locks, transactions and errors."""
+"""Database utilities that the whole store uses: the clock, locks, transactions, errors and notifications."""

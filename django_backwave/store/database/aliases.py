@@ -1,15 +1,15 @@
-"""The databases that may have jobs."""
+"""Lists the database aliases that may hold jobs, and compares aliases."""
 
 from django.db import connections, router
 
 from django_backwave import conf
 
-#: Django's names of the databases for which the store has statements.
+#: The values of ``connection.vendor`` that the store supports.
 VENDORS = ("postgresql", "mysql", "sqlite")
 
 
 def watched() -> list[str]:
-    """Return the jobs' database, and the others that may have jobs."""
+    """Return one alias for each database that may hold jobs, starting with the main jobs database."""
     from django_backwave.models import Job  # this module may load before the models
 
     found: dict[str, str] = {}
@@ -21,7 +21,7 @@ def watched() -> list[str]:
 
 
 def address_of(alias: str) -> str:
-    """Return a text that is the same for two aliases of one database."""
+    """Return a string that is equal for two aliases of the same database."""
     return repr([connections[alias].settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])
 
 

@@ -1,4 +1,4 @@
-"""Inserts many rows in plain SQL, given as columns: a model instance for each costs five times as much."""
+"""Inserts many rows from column lists with raw SQL. Building model instances would take five times longer."""
 
 from collections.abc import Mapping, Sequence
 from itertools import batched, chain
@@ -9,12 +9,12 @@ from django.db.models import Model
 
 from django_backwave.models.fields import JSONTextField
 
-#: The most rows of one statement.
+#: The maximum number of rows per statement.
 BATCH = 2000
 
 
 def insert_columns(model: type[Model], columns: Mapping[str, Sequence[Any]], using: str) -> None:
-    """Insert a row for each value of the columns. JSON is given as text."""
+    """Insert rows that are given as one list of values per column. JSON values must be encoded strings."""
     connection = connections[using]
     fields = [
         field
@@ -31,7 +31,7 @@ def insert_columns(model: type[Model], columns: Mapping[str, Sequence[Any]], usi
 
 
 def _prepared(field: Any, values: Sequence[Any], using: str) -> Sequence[Any]:
-    """Return a column's values as the driver takes them. One that all rows share is converted once."""
+    """Convert a column's values for the driver. A value that all rows share is converted only once."""
     if isinstance(field, JSONTextField):
         return values
     connection = connections[using]

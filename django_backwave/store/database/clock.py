@@ -1,9 +1,9 @@
-"""The one clock: the database's, as SQL expressions; or a virtual instant in its place (G10).
+"""The store's only clock: the database's time as SQL expressions, or a virtual time in tests (G10).
 
-PostgreSQL's ``now()`` is frozen at BEGIN, so fences and new lease ends use ``clock_timestamp()``. That one
-is volatile and can be no index condition, so range conditions use ``statement_timestamp()``. MySQL's clock
-is fixed at the start of a statement: lock first, then write in the next one. SQLite runs inside this
-process, so its clock is this machine's.
+PostgreSQL's ``now()`` is frozen at BEGIN, so the fence and new lease expiries use ``clock_timestamp()``. That
+function is volatile and can't be an index condition, so range conditions use ``statement_timestamp()``.
+MySQL's clock is fixed at the start of a statement, so lock in one statement and write in the next. SQLite
+runs inside this process, so it uses this machine's clock.
 """
 
 import random
@@ -25,13 +25,13 @@ _virtual_now: Callable[[str], datetime] | None = None
 
 
 class _Instant(Func):
-    """The instant at which the database evaluates it."""
+    """The time at which the database evaluates the expression."""
 
     function = "CLOCK_TIMESTAMP"
     output_field = InstantField()
 
     def resolve_expression(self, *_: Any, **__: Any) -> Any:
-        """Return itself: there is nothing in it to resolve, and each enqueue would pay for trying."""
+        """Return the expression unchanged. It has nothing to resolve, and trying would slow each enqueue."""
         return self
 
     def as_sql(self, *_: Any, **__: Any) -> Any:
@@ -42,50 +42,51 @@ class _Instant(Func):
 
 
 class _Statement(_Instant):
-    """The instant at which the statement began."""
+    """The time at which the statement began."""
 
     function = "STATEMENT_TIMESTAMP"
 
 
 class Later(Func):
-    """The instant so many microseconds after the statement began. Not for SQLite."""
+    """A timestamp that is a given number of microseconds after the statement began. Not for SQLite."""
 
     template = "(STATEMENT_TIMESTAMP() + %(expressions)s * INTERVAL '1 microsecond')"
     output_field = InstantField()
 
     def as_mysql(self, compiler: Any, connection: Any) -> Any:
-        """Return the same in MySQL's words."""
+        """Compile the expression for MySQL."""
         return self.as_sql(
             compiler, connection, template="(UTC_TIMESTAMP(6) + INTERVAL %(expressions)s MICROSECOND)"
         )
 
 
-#: An instant; or, for a compiled statement, how long after its own beginning.
+#: A timestamp. For a compiled statement it may also be an offset from the time at which the statement begins.
 type When = datetime | timedelta
 
 
 class Now(timedelta):
-    """No time after the statement's beginning. Its own type saves the database the addition."""
+    """An offset of zero from the statement's start. It has its own type, so that the SQL adds nothing."""
 
 
 def for_insert(using: str, now: datetime | None = None) -> When:
-    """Return "now" for a compiled INSERT, without a round trip where that can return the database's time."""
+    """Return "now" for a compiled INSERT. Saves a query if the INSERT can return the database's time."""
     connection = connections[using]
     is_real = now is None and _virtual_now is None and connection.vendor != "sqlite"
     return Now() if is_real and connection.features.can_return_columns_from_insert else read(using, now)
 
 
 def instant(using: str, now: datetime | None = None) -> Expression:
-    """Return the real instant, for fences, new lease ends and records."""
+    """Return an expression for the exact current time: for the fence, lease expiries and history rows."""
     return _expression(_INSTANT, using, now)
 
 
 def statement(using: str, now: datetime | None = None) -> Expression:
-    """Return the instant for range conditions, which an index can serve."""
+    """Return an expression for the statement's start time, which an index can use in range conditions."""
     return _expression(STATEMENT, using, now)
 
 
-_INSTANT, STATEMENT = _Instant(), _Statement()
+_INSTANT = _Instant()
+STATEMENT = _Statement()
 
 
 def _expression(real: Expression, using: str, now: datetime | None) -> Expression:
@@ -97,20 +98,20 @@ def _expression(real: Expression, using: str, now: datetime | None) -> Expressio
 
 
 def instant_sql(now: datetime | None) -> str:
-    """Return the real instant as PostgreSQL's SQL, or ``%(now)s`` for a virtual one."""
+    """Return PostgreSQL's SQL for the exact current time, or the parameter ``%(now)s`` for a virtual time."""
     return "clock_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
 def moment_sql(now: datetime | None) -> str:
-    """Return the real instant as PostgreSQL's SQL, read once for all rows.
+    """Return PostgreSQL's SQL for the current time, evaluated once for all rows of a statement.
 
-    For statements that wait for nobody, so that their rows are written at one moment.
+    Use this in statements that never wait for a lock, so that all their rows get the same timestamp.
     """
     return "(SELECT clock_timestamp())" if now is None else instant_sql(now)
 
 
 def statement_sql(now: datetime | None) -> str:
-    """Return the instant for range conditions as PostgreSQL's SQL."""
+    """Return PostgreSQL's SQL for the statement's start time, for range conditions."""
     return "statement_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
@@ -126,7 +127,7 @@ def read(using: str, now: datetime | None = None) -> datetime:
 
 
 def reading_sql(using: str) -> str | None:
-    """Return the column by which a SELECT reads the time, or None if ``read`` needs no statement."""
+    """Return the SELECT expression for the database's time, or None if ``read`` needs no query."""
     vendor = connections[using].vendor
     if vendor == "sqlite" or _virtual_now is not None:
         return None
@@ -134,7 +135,7 @@ def reading_sql(using: str) -> str | None:
 
 
 def of_reading(value: Any) -> datetime:
-    """Return the instant that this column has given."""
+    """Convert a value selected with ``time_column_sql`` to an aware datetime."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
     return EPOCH + timedelta(microseconds=round(value * 1_000_000))
@@ -155,20 +156,20 @@ def virtual(source: Callable[[str], datetime] | None) -> Iterator[None]:
 
 
 def is_virtual() -> bool:
-    """Whether a test has replaced the databases' clocks with ``virtual``."""
+    """Whether a test has replaced the databases' clocks with ``use_virtual_clock``."""
     return _virtual_now is not None
 
 
 def ahead(using: str) -> float:
-    """Return the seconds by which this host's clock is surely ahead of the database's; negative: behind."""
-    before, there, after_ = _local(), read(using), _local()
-    if before > there:
-        return (before - there).total_seconds()
-    return min(0.0, (after_ - there).total_seconds())
+    """Return the seconds by which this host's clock is provably ahead of the database's (< 0: behind)."""
+    host_before, database_time, host_after = _local(), read(using), _local()
+    if host_before > database_time:
+        return (host_before - database_time).total_seconds()
+    return min(0.0, (host_after - database_time).total_seconds())
 
 
-#: A job's lease as PostgreSQL's SQL, clamped so that an edited row can't stop a worker. NaN counts as the
-#: largest number there.
+#: PostgreSQL's SQL for a job's lease duration, clamped so that a manually edited row can't stop a worker.
+#: PostgreSQL treats NaN as the largest number.
 LEASE = f"LEAST(GREATEST(COALESCE(j.lease_seconds, %(lease)s), 0), {LONGEST:f})"
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -179,20 +180,20 @@ def _local() -> datetime:
 
 
 def after(start: datetime, seconds: float) -> datetime:
-    """Return the instant some seconds after another. The seconds are clamped as in ``span``."""
+    """Return ``start`` plus a number of seconds, which is clamped as in ``clamped_timedelta``."""
     return to_utc(start) + span(seconds)
 
 
 def span(seconds: float) -> timedelta:
-    """Return seconds as a duration, clamped to ``LONGEST`` either way. NaN gives the longest."""
+    """Return seconds as a timedelta, clamped to plus or minus ``LONGEST``. NaN gives ``LONGEST``."""
     return timedelta(seconds=max(-LONGEST, min(LONGEST, seconds)))
 
 
 def monotonic() -> float:
-    """Return this process's own clock, in seconds: for spacing things out, never for what is due."""
+    """Return this process's monotonic time in seconds. Use it for intervals, never to decide what is due."""
     return time.monotonic()
 
 
 def chance() -> float:
-    """Return a number in [0, 1): for spacing things out, and for no secret."""
+    """Return a random number in [0, 1) for jitter. It is not suitable for secrets."""
     return random.random()  # noqa: S311

@@ -1,6 +1,6 @@
-"""Asks a server whether it takes writes, and MySQL or MariaDB whether other nodes of its cluster do too.
+"""Detects read-only servers, and MySQL or MariaDB clusters in which several nodes accept writes.
 
-Row locks don't reach across nodes, and the store relies on them. ``SHOW`` needs no privilege.
+The store relies on row locks, which don't reach across nodes. The ``SHOW`` statements need no privilege.
 """
 
 from contextlib import closing
@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from django.db import connections
 
-#: Seconds for which Galera's commits are counted at least.
+#: The minimum time between the two readings of Galera's commit counters.
 WATCH = 3.0
 
-#: What several writers do to jobs, and the cure.
+#: Parts of the warnings about several writing nodes: the risk, and the remedies.
 HARM = "jobs that come after others may start minutes late, and an enqueue may abort its caller's transaction"
 ONE_PRIMARY = "Put the group into single-primary mode."
 ONE_NODE = "Send all writes to one node, through a proxy that keeps the others in reserve."
@@ -32,7 +32,8 @@ class Cluster(Enum):
 class Commits(NamedTuple):
     """Bounds for how many commits other Galera nodes have made, counted from an arbitrary zero.
 
-    The zero moves with the ``epoch``: on another node, when a node joins or leaves, and at FLUSH STATUS.
+    The counts are comparable only within one ``epoch``. The epoch changes when the connection reaches another
+    node, when a node joins or leaves, and at FLUSH STATUS.
     """
 
     epoch: tuple[str, str, int]
@@ -62,20 +63,20 @@ def cluster_of(using: str) -> Cluster | None:
 
 @cache
 def compares_writes(using: str) -> bool:
-    """Whether a server is a node of Galera or of a group, where only rows that are written conflict."""
+    """Whether the server is a Galera or Group Replication node. Across nodes, only written rows conflict."""
     connection = connections[using]
-    # Not among Django's logged queries, or a user's count of them would depend on which test comes first.
+    # Bypass Django's query log, or a user's assertNumQueries would depend on which test runs first.
     with connection.wrap_database_errors, closing(connection.create_cursor()) as cursor:
         cursor.execute("SHOW GLOBAL VARIABLES WHERE Variable_name IN (%s, %s)", _VARIABLES[:2])
         return any(value not in ("OFF", "", None) for _, value in cursor.fetchall())
 
 
 def commits(using: str) -> Commits | None:
-    """Read a Galera node's counters. None if it has none, or if the epoch has changed meanwhile.
+    """Read a Galera node's counters. Returns None if it has none, or if the epoch changed during the read.
 
-    The others' commits are all that the node has committed, less those that it has sent. But it sends each
-    one before it commits it, and one statement reads the counters in no fixed order. So they are read in
-    turn, and each running thread counts as a commit that is sent and not yet made.
+    The other nodes' commits are this node's total commits minus the commits that it has sent. But a node
+    sends each commit before applying it, and one statement reads the counters in no fixed order. So the
+    counters are read one by one, and each running thread counts as a commit that is sent but not applied.
     """
     names = ("wsrep_replicated", "threads_running", "wsrep_last_committed", "wsrep_replicated")
     try:

@@ -7,11 +7,11 @@ def unwrapped(raw: Any) -> Any:
     """Return the driver's own object for ``connection.connection``.
 
     An engine that pools with SQLAlchemy, such as django-db-connection-pool, makes a new wrapper at each
-    checkout. The wrapper keeps assignments to itself, and its ``close()`` leaves the session open.
+    checkout. The wrapper doesn't forward attribute assignments, and its ``close()`` leaves the session open.
     """
     return getattr(raw, "driver_connection", raw)
 
 
 def is_borrowed(raw: Any) -> bool:
-    """Whether ``connection.connection`` comes from such a pool, so that another thread may get it next."""
+    """Whether ``connection.connection`` is a pool's wrapper, so that another thread may get it next."""
     return unwrapped(raw) is not raw

@@ -1,4 +1,4 @@
-"""SQL expressions that Django has no good ones for."""
+"""SQL expressions for which Django has no efficient equivalent."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -10,9 +10,9 @@ from django_backwave.models import Job
 
 
 class ValueByKey(Expression):
-    """A value for each job of an UPDATE by its primary key; rows without one keep what the column has.
+    """A different value per job in one UPDATE, by primary key. Other rows keep their current value.
 
-    ``Case`` with a ``When`` a row says the same, and takes longer to compile than the UPDATE to run.
+    ``Case`` with one ``When`` per row is equivalent, but takes longer to compile than the UPDATE to run.
     """
 
     def __init__(self, column: str, values: Mapping[UUID, Any]) -> None:

@@ -1,12 +1,12 @@
 """Named points between the writes of one transaction, where a test can let the process fail.
 
-Each is a no-op in production. A test that arms one raises there, or kills the process, and then looks whether
-all of the transaction is in the database, or nothing.
+A failpoint does nothing in production. A test arms one to raise an error or kill the process there, and then
+checks that the transaction was applied completely or not at all.
 """
 
 from collections.abc import Callable
 
-#: Every failpoint inside a transaction, so that a test can go through all of them.
+#: All failpoints inside a transaction, so that a test can iterate over them.
 POINTS = (
     "claim: group taken",
     "settle: rows written",
@@ -46,7 +46,7 @@ POINTS = (
     "receive: row written",
 )
 
-#: Failpoints between a commit or a confirm and what must follow it. A death there leaves work to repeat.
+#: Failpoints between a commit (or a broker's confirm) and the next step. A crash there causes repeated work.
 BETWEEN = (
     "deliver: enqueued",
     "publish: written",

@@ -1,6 +1,7 @@
-"""Remembers which keys an application's open transaction holds, so that we add no lock to it unasked.
+"""Tracks which keys the application's open transaction has locked, so that we never lock others in it.
 
-A key that the application did not name would be out of the order that protects its own enqueues.
+Enqueues avoid deadlocks by locking keys in a fixed order. An extra key, which the application did not
+enqueue, would break that order.
 """
 
 from collections.abc import Collection, Iterable
@@ -13,10 +14,11 @@ from django.db import connections
 from django_backwave.store.database.open_transactions import is_of_test
 from django_backwave.store.database.transactions import committing
 
-#: The most keys that are remembered. To forget one only makes its children wait for a sweep.
+#: If the limit is exceeded, the tracked keys are forgotten. That only makes their children wait for a sweep.
 MOST = 100_000
 
-#: For each connection its keys, and its list of commit hooks: Django makes a new one when locks are released.
+#: Each connection's list of commit hooks, and its locked keys. Django replaces that list whenever locks are
+#: released, so a different list means that the keys are out of date.
 _held: WeakKeyDictionary[Any, tuple[object, set[UUID]]] = WeakKeyDictionary()
 
 
@@ -30,7 +32,7 @@ def note(key_ids: Iterable[UUID], *, using: str) -> None:
 
 
 def may_lock(key_ids: Collection[UUID], *, using: str) -> Collection[UUID]:
-    """Return all of the keys in a transaction of our own, and otherwise those that it holds already."""
+    """Return the keys that may be locked: all in our own transaction, only held ones in the application's."""
     connection = connections[using]
     return _of(connection).intersection(key_ids) if _is_applications(connection) else key_ids
 
@@ -43,8 +45,8 @@ def _of(connection: Any) -> set[UUID]:
 
 
 def _is_applications(connection: Any) -> bool:
-    """Whether an application's code goes on in the open transaction, on a database with row locks."""
+    """Whether application code continues in the open transaction, on a database with row locks."""
     blocks = (each for each in connection.atomic_blocks if not is_of_test(each))
-    # The durable one of ours is that of an atomic job.
-    theirs = any(each.durable or not isinstance(each, committing) for each in blocks)
-    return bool(connection.features.has_select_for_update and (theirs or not connection.commit_on_exit))
+    # A durable ``atomic_write`` block belongs to an atomic job, so a handler runs inside it.
+    in_app_block = any(each.durable or not isinstance(each, committing) for each in blocks)
+    return bool(connection.features.has_select_for_update and (in_app_block or not connection.commit_on_exit))

@@ -13,15 +13,15 @@ from django.db import models
 from django_backwave.models.fields import InstantField
 from django_backwave.store.database import clock
 
-#: Stands in the SQL for the parameters of a list, whose number differs from call to call.
+#: Marks the position of a list's parameters in the SQL, because their number differs from call to call.
 _MANY = "\0"
 
-#: What every driver takes as it is.
+#: The types that every driver accepts without conversion.
 _PLAIN = frozenset({str, int, float, bool})
 
 
 class _Microseconds(models.BigIntegerField):
-    """Converts a timedelta. As PostgreSQL's interval, a day of it might have 23 hours."""
+    """Sends a timedelta as microseconds. In a PostgreSQL interval, a day might have only 23 hours."""
 
     def get_prep_value(self, value: Any) -> Any:
         return value // timedelta(microseconds=1)
@@ -40,7 +40,7 @@ _FIELDS: dict[type, Any] = {
 
 
 class _Slot(models.Expression):
-    """Stands for the value with this number, or for a list of ``many``."""
+    """A placeholder for the value at index ``number``. With ``many``, that value is a list."""
 
     def __init__(self, number: int, kind: type, many: bool = False) -> None:
         super().__init__(_FIELDS[_kind(kind) or kind])
@@ -52,19 +52,19 @@ class _Slot(models.Expression):
 
 @cache
 def _kind(given: type) -> type | None:
-    """Return the type as which a single value is sent, or None if it is no single value."""
+    """Return the supported base type as which a value is sent, or None if ``given`` is no scalar type."""
     return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
 
 
 def shape_of(given: Any, values: list[Any]) -> Hashable:
-    """Add an argument's values to ``values``, and return the rest of it: all that the SQL depends on."""
+    """Append an argument's values to ``values``, and return its shape: everything that the SQL depends on."""
     kind: type = type(given)
     if _kind(kind):
         values.append(given)
         return kind
     if isinstance(given, dict):
         shapes: tuple[Any, ...] = tuple(map(type, given.values()))
-        if all(map(_kind, shapes)):  # a row: this saves each enqueue thirty calls
+        if all(map(_kind, shapes)):  # fast path for a flat row, which saves thirty calls per enqueue
             values += given.values()
         else:
             shapes = tuple([shape_of(each, values) for each in given.values()])

@@ -1,7 +1,7 @@
-"""Lets several threads use one SQLite database in memory, as a worker in a project's tests does.
+"""Lets several threads share an in-memory SQLite database, as a worker in a project's tests does.
 
-Such connections share a cache and lock single tables. SQLite ignores their ``timeout`` for those locks, and
-fails at once with "database table is locked". So the waiting is done here.
+Such connections share a cache and lock individual tables. SQLite ignores ``timeout`` for those locks, and
+fails immediately with "database table is locked". So this module does the waiting.
 """
 
 import time
@@ -14,24 +14,23 @@ from django.db.backends.signals import connection_created
 
 from django_backwave.store.database.errors import table_is_locked
 
-#: Milliseconds between two tries.
 PAUSE = 2
 
 
 def wait_for_tables() -> None:
-    """Make each connection to a database in memory that opens from now on wait for locks, as on a file."""
+    """Make new connections to an in-memory database wait for locks, as they would with a database file."""
     connection_created.connect(_prepare)
 
 
 def _prepare(connection: Any, **_: Any) -> None:
     in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
     if in_memory and _patiently not in connection.execute_wrappers:
-        # In front, because whoever has added a wrapper removes the last one.
+        # Insert at the front, because ``execute_wrapper()`` pops the last wrapper when it exits.
         connection.execute_wrappers.insert(0, _patiently)
 
 
 def _patiently(run: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    """Repeat a statement until it gets its locks. SQLite takes them all before it changes a row."""
+    """Retry a statement until it gets its locks. That is safe: SQLite locks before it changes any row."""
     connection = context["connection"]
     if sql in ("BEGIN", "BEGIN DEFERRED"):
         # Two transactions that have both read a table would each wait for the other before they write to it.
@@ -40,7 +39,7 @@ def _patiently(run: Callable[..., Any], sql: str, params: Any, many: bool, conte
     # Without a transaction, a second try of executemany() would repeat the rows that the first has written.
     needs_transaction = many and not connection.connection.in_transaction
     with transaction.atomic(connection.alias) if needs_transaction else nullcontext():
-        # Only the pauses count, as in SQLite's own wait, so a process that was stopped does not give up.
+        # Count only the sleeps, as SQLite does, so that a process that was suspended doesn't time out.
         waited = 0
         while True:
             try:
@@ -53,5 +52,5 @@ def _patiently(run: Callable[..., Any], sql: str, params: Any, many: bool, conte
 
 
 def _timeout(connection: Any) -> int:
-    """Return for how many milliseconds the connection would wait for a file's lock."""
+    """Return the connection's busy timeout in milliseconds."""
     return int(connection.connection.execute("PRAGMA busy_timeout").fetchone()[0])

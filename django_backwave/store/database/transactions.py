@@ -1,6 +1,6 @@
 """Transactions that report whether a failed COMMIT may have applied their enqueues.
 
-Needs no models, so that a block can be used as a decorator before the app registry is ready.
+This module imports no models, so that its blocks can be used as decorators before the app registry is ready.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ type Prepared = Callable[[], list[PreparedEnqueue]]
 def calling_back(*, only_after_commit: bool = False) -> Iterator[str]:
     """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first.
 
-    ``only_after_commit`` leaves out callbacks that no COMMIT has preceded: Django calls one at once if there
-    is no transaction, and a test may capture and call them.
+    ``only_after_commit`` leaves out callbacks that run without a preceding COMMIT: Django calls a callback
+    immediately if there is no transaction, and a test may capture callbacks and call them.
 
-    This reads the stack, because the connection's own flag stays set after a callback has failed.
+    This inspects the call stack, because the connection's own flag stays set after a callback has failed.
     """
     for frame, _ in walk_stack(None):
         match frame.f_code.co_qualname:
@@ -51,7 +51,7 @@ def is_pooled(connection: BaseDatabaseWrapper) -> bool:
     """Whether PostgreSQL is behind a pooler, which may give each transaction another session."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
-        # A pooler makes up its ids.
+        # A pooler reports a made-up process id to the driver, so the two ids differ.
         return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)
 
 
@@ -67,13 +67,13 @@ def session_of(raw: Any) -> tuple[int, float]:
 
 
 def dispose(error: BaseException, disposition: Disposition) -> None:
-    """Set an error's disposition."""
-    with suppress(AttributeError, TypeError):  # it takes no attributes
+    """Record on an error whether the failed write may have been applied."""
+    with suppress(AttributeError, TypeError):  # the error doesn't accept new attributes
         error.disposition = disposition  # type: ignore[attr-defined]
 
 
 def dispose_statement(error: BaseException, using: str) -> None:
-    """Set the disposition of an error in the one statement of an enqueue without a transaction."""
+    """Mark the error of a single-statement enqueue as UNKNOWN if the statement may have committed."""
     connection = connections[using]
     # Without a connection nothing was sent; inside a transaction nothing was committed.
     if connection.connection is not None and not needs_commit(connection) and in_doubt(error):
@@ -81,9 +81,9 @@ def dispose_statement(error: BaseException, using: str) -> None:
 
 
 def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
-    """Close a connection that was lost outside a transaction, so that what follows opens another one.
+    """Close a connection that was lost outside a transaction, so that the next query reconnects.
 
-    Django would keep it until the request ends, and a command has no request.
+    Django would keep the connection until the request ends, and a management command has no request.
     """
     if needs_commit(connection) or not is_of_database(error) or not in_doubt(error):
         return
@@ -101,14 +101,14 @@ def dropping_lost(using: str) -> Iterator[None]:
         raise
 
 
-#: It changes no row, but SQLite takes the write lock for it.
+#: A no-op UPDATE, which makes SQLite take the write lock.
 _TAKE_WRITE_LOCK = 'UPDATE "django_backwave_job" SET "state" = "state" WHERE 0'
 
 
 def will_write(using: str) -> None:
     """On SQLite, take the write lock for the open transaction, if there is one. Call it before any read.
 
-    SQLite waits for that lock only in a transaction that has read nothing yet. Otherwise it fails at once.
+    SQLite waits for that lock only if the transaction has read nothing yet. Otherwise it fails immediately.
     """
     connection = connections[using]
     if connection.vendor == "sqlite" and needs_commit(connection) and not _needs_no_lock(connection):
@@ -124,10 +124,10 @@ def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
     return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(is_of_test, connection.atomic_blocks))
 
 
-class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
+class committing(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
     """Django's ``atomic`` for a block that writes. On SQLite it takes the write lock first.
 
-    An error that the end of the transaction raises has a ``disposition``.
+    An error from the transaction's COMMIT or ROLLBACK gets a ``disposition`` attribute.
     """
 
     def __init__(self, using: str | None, savepoint: bool = True, durable: bool = False) -> None:
@@ -148,46 +148,46 @@ class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's fun
             try:
                 super().__exit__(kind, error, traceback)
             except Exception as failure:
-                # Django connects again at the end of a block whose connection was lost. If that fails too, it
-                # must not hide what has ended the block.
+                # Django reconnects at the end of a block whose connection was lost. If the reconnect fails
+                # too, that error must not hide the one that ended the block.
                 if error is None or not is_of_database(failure):
                     raise
 
 
 @contextmanager
 def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -> Iterator[list[bool]]:
-    """Surround the end of a block; give a list that has an item once its COMMIT has succeeded.
+    """Wrap the exit of an atomic block. Yields a list that becomes non-empty once COMMIT has succeeded.
 
-    If the transaction ends with the block, an error gets its ``disposition`` here. That is unknown where the
-    connection was lost in COMMIT before the answer came, and where something has failed after COMMIT.
+    If the block is the outermost one, an error gets its ``disposition`` here. The disposition is UNKNOWN if
+    the connection was lost before the reply to COMMIT, or if something failed after COMMIT.
     """
-    landed: list[bool] = []
-    ends = connection.in_atomic_block and not connection.savepoint_ids
-    commits = ends and kind is None and _is_sound(connection)
+    committed: list[bool] = []
+    is_outermost = connection.in_atomic_block and not connection.savepoint_ids
+    commits = is_outermost and kind is None and _is_sound(connection)
     if commits:
         # An earlier callback that failed may have left this flag set. Django would then run the callbacks
         # after a failed COMMIT, too.
         connection.run_commit_hooks_on_set_autocommit_on = False
-        when_committed(connection, partial(landed.append, True))
+        when_committed(connection, partial(committed.append, True))
     try:
-        yield landed
+        yield committed
     except BaseException as failure:
-        if ends:
-            unknown = commits and (bool(landed) or in_doubt(failure))
+        if is_outermost:
+            unknown = commits and (bool(committed) or in_doubt(failure))
             dispose(failure, Disposition.UNKNOWN if unknown else Disposition.KNOWN_NOT_APPLIED)
         raise
 
 
-def when_committed(connection: BaseDatabaseWrapper, note: Callable[[], None]) -> None:
-    """Call ``note`` as soon as the open transaction's COMMIT has succeeded. It must write nothing.
+def when_committed(connection: BaseDatabaseWrapper, callback: Callable[[], None]) -> None:
+    """Call ``callback`` as soon as the open transaction's COMMIT has succeeded. It must write nothing.
 
-    It comes before the application's callbacks, because each of them may fail, hang or open a transaction.
+    It runs before the application's callbacks, because any of them may fail, hang or open a transaction.
     """
-    connection.run_on_commit.insert(0, (set(), note, False))
+    connection.run_on_commit.insert(0, (set(), callback, False))
 
 
 def _is_sound(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the end of a block keeps what was written in it."""
+    """Whether leaving the current block would keep its writes, instead of rolling them back."""
     return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
 
 
@@ -211,23 +211,24 @@ class Note:
         self.enqueued, self.committed = enqueued, False
 
 
-#: How Django begins these statements, before the savepoint's name.
-_SAVEPOINT, _ROLLBACK_TO = "SAVEPOINT ", "ROLLBACK TO SAVEPOINT "
+#: The prefixes of Django's savepoint statements. The savepoint's name follows.
+_SAVEPOINT = "SAVEPOINT "
+_ROLLBACK_TO = "ROLLBACK TO SAVEPOINT "
 
 
 class _Block:
-    """An open block that knows its enqueues."""
+    """Tracks the enqueues of one open transaction."""
 
     def __init__(self) -> None:
         self.notes: list[Note] = []
-        self._savepoints: dict[str, int] = {}  # each with the number of notes when it was made
+        self._savepoints: dict[str, int] = {}  # by savepoint name: the number of enqueues before it
 
     def watch(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
-        """Drop what was enqueued since a savepoint to which the transaction is rolled back."""
+        """An execute wrapper that forgets the enqueues which a rollback to a savepoint has undone."""
         done = execute(sql, params, many, context)
-        if isinstance(sql, str):  # it may be bytes, or an object of the driver's
+        if isinstance(sql, str):  # it may also be bytes, or a driver's SQL object
             if sql.startswith(_SAVEPOINT):
                 self._savepoints[sql.removeprefix(_SAVEPOINT)] = len(self.notes)
             elif sql.startswith(_ROLLBACK_TO):
@@ -235,12 +236,12 @@ class _Block:
         return done
 
 
-#: The open blocks of each connection, None for one inside another. A connection belongs to one thread.
+#: Each connection's stack of open blocks, with None for a nested block. A connection belongs to one thread.
 _blocks: WeakKeyDictionary[BaseDatabaseWrapper, list[_Block | None]] = WeakKeyDictionary()
 
 
 def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
-    """Record an enqueue in an open transaction; the block that commits it will know."""
+    """Record an enqueue in an open transaction, so that its outermost block can report the outcome."""
     made = Note(enqueued)
     block = next((block for block in reversed(_blocks.get(connection, ())) if block), None)
     if block is not None:
@@ -248,11 +249,11 @@ def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
     return made
 
 
-class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
-    """A block that knows its enqueues: they are committed, or its COMMIT raises EnqueueOutcomeUnknown.
+class knowing(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
+    """An atomic block that tracks its enqueues, and raises EnqueueOutcomeUnknown if COMMIT is in doubt.
 
-    It keeps nothing of its own, so that it serves as a decorator, in any thread. A block inside it, ours or
-    Django's, is a part of it.
+    The instance holds no state, so it works as a decorator in any thread. Enqueues in nested blocks, whether
+    of this class or of Django's ``atomic``, belong to the outermost block.
     """
 
     def __enter__(self) -> None:
@@ -266,26 +267,26 @@ class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's functi
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """End the block, and tell its enqueues whether they were committed."""
+        """End the block, and record on its enqueues whether they were committed."""
         connection = connections[self.using or DEFAULT_DB_ALIAS]
         block = _blocks[connection].pop()
         if block is None:
             super().__exit__(kind, error, traceback)
             return
         connection.execute_wrappers.remove(block.watch)
-        keeps = kind is None and _is_sound(connection)
+        commits = kind is None and _is_sound(connection)
         try:
-            with _ending(connection, kind) as landed:
+            with _ending(connection, kind) as committed:
                 super().__exit__(kind, error, traceback)
         except BaseException as failure:
-            if landed:
+            if committed:
                 _confirm(block.notes)
                 vars(failure).pop("disposition", None)  # the error is from after the commit
-            elif keeps and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
+            elif commits and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
                 prepared = [replace(one, of_block=True) for each in block.notes for one in each.enqueued()]
                 raise outcome_unknown(prepared, connection.alias) from failure
             raise
-        if keeps:
+        if commits:
             _confirm(block.notes)
 
 
@@ -295,7 +296,7 @@ def _confirm(notes: list[Note]) -> None:
 
 
 def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
-    """Return the error that has what may have been enqueued, or not."""
+    """Build the error for enqueues that may or may not have been committed."""
     jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
     more = (
         " whether the block was committed."

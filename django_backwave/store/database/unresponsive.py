@@ -1,7 +1,7 @@
-"""Keeps a shard that doesn't answer from holding up a page, a command, or another shard's worker.
+"""Keeps an unresponsive shard from blocking a page, a command, or another shard's worker.
 
-A statement's timeout is the server's work, so it doesn't help if the server is frozen or cut off.
-Only the first answer is waited for in this way. After it, only the project's own ``OPTIONS`` limit a wait.
+The server enforces statement timeouts, so they don't help if the server is frozen or unreachable. Instead, a
+probe checks that the shard responds. Apart from the probe, only the project's own ``OPTIONS`` limit a wait.
 """
 
 import contextlib
@@ -18,11 +18,14 @@ from django.db import OperationalError, connections
 
 from django_backwave import conf, system
 
-#: Seconds within which a shard must take a new connection, and answer a query on it.
+#: How long a shard may take to accept a new connection and to answer a query on it.
 ANSWER_IN = 5.0
 
-#: Seconds for which an answer counts, and for which a shard that was silent is waited for again.
-FRESH, BRIEFLY = 2.0, 0.5
+#: How long a successful probe stays valid.
+FRESH = 2.0
+
+#: The shorter timeout for a shard that failed its last probe.
+BRIEFLY = 0.5
 
 
 def _now() -> float:
@@ -32,7 +35,7 @@ def _now() -> float:
 
 
 class _Probe:
-    """Asks one shard in a thread, which may hang. A process has only one such thread for a shard."""
+    """Queries one shard in a background thread, which may hang. A process has one such thread per shard."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -42,13 +45,13 @@ class _Probe:
         self._is_silent = False
 
     def answers(self) -> bool:
-        """Whether the shard answers in time. A refusal is an answer."""
+        """Whether the shard responds in time. A quick refusal counts as a response."""
         with self._lock:
             if _now() - self._answered_at < FRESH:
                 return True
             if self._thread is None or not self._thread.is_alive():
                 self._until = _now() + (BRIEFLY if self._is_silent else ANSWER_IN)
-                ask = partial(copy_context().run, self._ask)  # a worker's context says how long to wait
+                ask = partial(copy_context().run, self._ask)  # a worker's context has its connect timeout
                 self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
             thread, until = self._thread, self._until
@@ -58,7 +61,7 @@ class _Probe:
 
     def _ask(self) -> None:
         began, connection = _now(), connections[self._alias]
-        # A pool that is used up says nothing about the server.
+        # Bypass the pool: an exhausted pool says nothing about the server.
         options = {key: value for key, value in connection.settings_dict["OPTIONS"].items() if key != "pool"}
         connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
         try:
@@ -66,20 +69,20 @@ class _Probe:
                 cursor.execute("SELECT 1")
             self._answered_at = _now()
         except Exception:
-            if _now() - began < BRIEFLY:  # a later one is the driver's own timeout
+            if _now() - began < BRIEFLY:  # a slower error is the driver's own timeout, not a response
                 self._answered_at = _now()
         finally:
             with contextlib.suppress(Exception):
                 connection.close()
 
 
-#: By process id too, because a fork has no threads.
+#: The probes by process id and alias. A forked child needs its own, because it inherits no threads.
 _probes: dict[tuple[int, str], _Probe] = {}
 
 
 @contextlib.contextmanager
 def unless_silent(using: str) -> Iterator[None]:
-    """Raise OperationalError if a shard doesn't answer. On PostgreSQL, also if it stops within the block."""
+    """Raise OperationalError if a shard doesn't respond. On PostgreSQL, keep checking during the block."""
     connection = connections[using]
     if using not in conf.shards() or connection.vendor == "sqlite":
         yield
@@ -98,32 +101,32 @@ def unless_silent(using: str) -> Iterator[None]:
         yield
     except OperationalError:
         if not connection.in_atomic_block:
-            connection.close_if_unusable_or_obsolete()  # or a command would keep it after the shard is back
+            connection.close_if_unusable_or_obsolete()  # otherwise a command would keep the dead connection
         raise
     finally:
         over.set()
 
 
 def cut(connection: Any) -> bool:
-    """Break a connection over which another thread waits for an answer; return whether that was possible.
+    """Break a connection on which another thread is waiting for a reply, and return whether that worked.
 
-    For PostgreSQL, whose driver waits forever where the network is well and the server says nothing.
+    Only for PostgreSQL, whose driver waits forever if the network works but the server doesn't reply.
     """
     return connection is not None and connection.vendor == "postgresql" and shut(connection.connection)
 
 
 def shut(raw: Any) -> bool:
-    """Do what ``cut`` does to the driver's connection."""
-    if (twin := socket_of(raw)) is None:
+    """Shut down the socket of a driver's connection, and return whether it had one."""
+    if (duplicate := socket_of(raw)) is None:
         return False
-    with twin, contextlib.suppress(OSError):
-        twin.shutdown(socket.SHUT_RDWR)
+    with duplicate, contextlib.suppress(OSError):
+        duplicate.shutdown(socket.SHUT_RDWR)
     return True
 
 
 def socket_of(raw: Any) -> socket.socket | None:
-    """Return another handle for the socket of a driver's connection, or None if it has none to give."""
+    """Return a duplicate handle for the socket of a driver's connection, or None if that is unavailable."""
     try:
         return system.twin_socket(raw.fileno())
-    except Exception:  # it is closed, or it is PyMySQL's
+    except Exception:  # the connection is closed, or the driver is PyMySQL
         return None

@@ -29,7 +29,7 @@ def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[
 
 
 def insert_new(rows: Sequence[Model], using: str) -> set[UUID]:
-    """Insert the rows that don't exist, in the order given, and return their ids. Waits for open inserts.
+    """Insert the missing rows in the given order, and return their ids. Waits for uncommitted duplicates.
 
     ``bulk_create(ignore_conflicts=True)`` does not say which rows it has written.
     """
@@ -39,7 +39,7 @@ def insert_new(rows: Sequence[Model], using: str) -> set[UUID]:
 
 
 def _insert_ignoring(rows: Sequence[Model], using: str) -> Any:
-    """Return the ids of several rows, and the count for one."""
+    """Insert rows, skipping duplicates. Returns the inserted ids for several rows, or a count for one row."""
     options = rows[0]._meta
     query = InsertQuery(options.model, on_conflict=OnConflict.IGNORE)
     query.insert_values(options.concrete_fields, list(rows))

@@ -29,37 +29,40 @@ from django_backwave.store.database.transactions import (
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import add
 
-#: The most rows in one INSERT of ``insert_many``, and the most characters of payloads and headers; a larger
-#: job gets an INSERT of its own. By default MariaDB accepts 16 MB, and a character may have four bytes.
-BATCH, BATCH_TEXT = 2000, 2**21
+#: The maximum number of rows in one INSERT of ``insert_many``.
+BATCH = 2000
+
+#: The maximum total length of the payloads and headers in one INSERT. A larger job gets its own INSERT.
+#: By default MariaDB accepts 16 MB per statement, and a character may take four bytes.
+BATCH_TEXT = 2**21
 
 
 class Written(NamedTuple):
-    """Jobs with the state in which they were inserted, and when that was: by the database's clock, in UTC."""
+    """The inserted jobs with their initial states, and their enqueue time by the database's clock, in UTC."""
 
     jobs: Sequence[NewJob]
     at: datetime
 
 
 def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datetime:
-    """Insert a job and return when it was enqueued, by the database's clock, in UTC.
+    """Insert a job and return its enqueue time, by the database's clock, in UTC.
 
-    Raises ForeignTransaction before any SQL if the caller's transaction is on another alias only, and
-    InvalidJob if the job would expire before it is due. Commits nothing of the caller's: the job exists if
-    and only if the caller's transaction commits.
+    Raises ForeignTransaction before any SQL if the caller has a transaction open only on another alias.
+    Raises InvalidJob if the job would expire before it is due. Never commits the caller's transaction: the
+    job exists if and only if that transaction commits.
     """
     return _alone(_write_one, job, now, using)
 
 
 def add_one(job: NewJob, *, using: str) -> None:
-    """Do what ``insert_one`` does, but don't ask when that was: that takes time."""
+    """Insert a job as ``insert_one`` does, but faster, because the enqueue time is not fetched."""
     _alone(_send_one, job, None, using)
 
 
 def _alone[Result](writer: Callable[..., Result], job: NewJob, now: datetime | None, using: str) -> Result:
     refuse_foreign_transaction(using)
     at = _time_for([job], using, now)
-    # Except on PostgreSQL, tags need a second statement. No claim may see the job without them.
+    # Except on PostgreSQL, tags need a second statement. A transaction keeps claims from seeing a job first.
     with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
         try:
             return writer(job, at, wakes=now is None, using=using)
@@ -87,7 +90,7 @@ def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | N
 
 
 def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
-    """Insert jobs that come after the same parents, all or none.
+    """Insert jobs that have the same parents, all or none.
 
     Raises InvalidJob for a parent that does not exist. The caller's transaction stays usable in any case.
     """
@@ -104,7 +107,7 @@ def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None 
 def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.When:
     """Return when jobs are enqueued, and raise InvalidJob if one would expire before it is due.
 
-    Several jobs share one reading of the clock, so that they come due in the order given.
+    Several jobs share one clock reading, so that they become due in the given order.
     """
     if not _needs_clock_first(jobs):
         return clock.for_insert(using, now)
@@ -123,8 +126,8 @@ def write(
 ) -> Written:
     """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
 
-    ``wakes``: whether to wake idle workers for those that are due. For several jobs ``at`` must be a
-    datetime. Without ``savepoint`` this raises Moved if a parent is claimed while it is being locked.
+    With ``wakes``, idle workers are notified of the due jobs. For several jobs, ``at`` must be a datetime.
+    Without ``savepoint``, this raises Moved if a parent is claimed while it is being locked.
     """
     if jobs and jobs[0].after and add.for_new(jobs, savepoint=savepoint, using=using):
         jobs = [job._replace(state=WAITING, lane=None) for job in jobs]
@@ -143,17 +146,19 @@ def write(
 
 
 def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
-    """Insert a job, and return when that was."""
-    # No RETURNING if the instant is known: an error in fetching it would make a committed job look failed.
+    """Insert a job, and return its enqueue time."""
+    # Omit RETURNING if the time is known: an error while fetching it would make a committed job look failed.
     returned = _send_one(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
     return at if isinstance(at, datetime) else to_utc(returned[0][0])
 
 
 def _send_one(job: NewJob, at: clock.When, *, wakes: bool, returns: bool = False, using: str) -> Any:
-    """Insert a job with its tags and its notification. ``returns``: a row with its ``enqueued_at``."""
+    """Insert a job with its tags and notification. With ``returns``, return a row with ``enqueued_at``."""
     tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
-    news = notify.payloads_for(job.queue, job.lane, using=using) if wakes and _is_due(job) else (None, None)
-    returned = _insert(Job.values_of(job, at), tags, *news, returns=returns, using=using)
+    payloads: tuple[str | None, str | None] = (None, None)
+    if wakes and _is_due(job):
+        payloads = notify.payloads_for(job.queue, job.lane, using=using)
+    returned = _insert(Job.values_of(job, at), tags, *payloads, returns=returns, using=using)
     failpoint("enqueue: row written")
     return returned
 
@@ -176,7 +181,7 @@ def _insert(
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
-    """Yield jobs as many at a time as one INSERT takes."""
+    """Yield the jobs in batches that each fit into one INSERT."""
     first = size = 0
     for number, job in enumerate(jobs):
         text = len(job.payload) + len(job.headers or "")
@@ -189,7 +194,7 @@ def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
 
 
 def wake(jobs: Iterable[NewJob], *, using: str) -> None:
-    """Wake idle workers for those jobs that are due at once."""
+    """Wake idle workers for the jobs that are due immediately."""
     notify.wake({job.queue for job in jobs if _is_due(job)}, using=using)
 
 
@@ -198,14 +203,14 @@ def _is_due(job: NewJob) -> bool:
 
 
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:
-    """Return the columns that say what a job does, when and how."""
+    """Return a job's column values without its identity columns: what it does, when and how."""
     return {name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY}
 
 
 def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
-    """Raise InvalidJob if a job that is enqueued at this instant would expire before it is due."""
+    """Raise InvalidJob if a job that is enqueued at time ``at`` would expire before it is due."""
     for job in jobs:
-        # An expiry that is an instant was checked before.
+        # Only a relative expiry needs checking here. An absolute one was validated earlier.
         if (
             job.run_after
             and isinstance(job.expires, float | int)
@@ -218,9 +223,9 @@ def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
 
 
 def refuse_foreign_transaction(using: str) -> None:
-    """Raise ForeignTransaction if a transaction is open on other aliases but not on the jobs'.
+    """Raise ForeignTransaction if a transaction is open on another alias, but not on the jobs' alias.
 
-    An ``on_commit`` callback of a transaction on the jobs' alias may enqueue: it belongs to that transaction.
+    An ``on_commit`` callback of a transaction on the jobs' alias may enqueue, as a part of that transaction.
     """
     if caller_has_transaction(connections[using]):
         return

@@ -1,7 +1,7 @@
 """Writes deliveries whose order matters to an outbox, in the caller's transaction (G18).
 
-A delivery's ``enqueued_at`` is read while the key of its job is locked. So for one key these instants rise in
-the order of the commits, whatever the callers' clocks say.
+A delivery's ``enqueued_at`` is read while its job's key is locked. So for each key, these timestamps increase
+in commit order, regardless of the callers' clocks.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from django_backwave.store.enqueue.unique import key_locks
 
 
 def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
-    """Insert the deliveries of jobs that have keys or parents, and return when that was."""
+    """Insert the delivery jobs (``carriers``) for jobs with keys or parents, and return the enqueue time."""
     refuse_foreign_transaction(using)
     with writing(using):
         if jobs[0].intent:
@@ -27,9 +27,9 @@ def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) ->
 
 
 def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    """Make other enqueues of these jobs' keys into an outbox wait until the open transaction ends.
+    """Make other outbox enqueues of the same keys wait until the open transaction ends.
 
-    The rows are only there to be locked, so they look like keys that a prune may delete at once.
+    The rows exist only to be locked, so they are written as expired keys, which any prune may delete.
     """
     names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
     over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}

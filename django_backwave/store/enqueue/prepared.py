@@ -1,7 +1,9 @@
-"""Operations: that a prepared enqueue was carried out, once, or that it never will be.
+"""Executes a prepared enqueue at most once, and resolves whether it was applied.
 
-The operation's row is written in the job's transaction. A repeat finds that row, or waits for it. Lock order:
-operations, then keys, then jobs.
+An ``Operation`` row records each execution, in the same transaction as the job. A repeated call finds that
+row, or waits for it. An operation without a job id is a *tombstone*: its enqueue can never be applied.
+
+Lock order: operations, then keys, then jobs.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -42,11 +44,11 @@ from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 
 class Command(NamedTuple):
-    """A prepared enqueue. Its id is the job's.
+    """A prepared enqueue. The job's id is also the operation's id.
 
-    ``digest`` says what is enqueued, however often that is asked for. ``plain``: that an enqueue without an
-    operation may have written the job, under the same id. After ``deadline`` it is not carried out, and after
-    ``known_until`` nothing is left to tell by.
+    ``digest`` identifies the work, and is the same for every repeat. ``plain`` means that an ordinary enqueue
+    may have written the job under the same id, without an operation. After ``deadline`` the command is no
+    longer executed. After ``known_until`` its records may have been pruned.
     """
 
     job: NewJob
@@ -57,18 +59,17 @@ class Command(NamedTuple):
 
 
 class Carried(NamedTuple):
-    """The result of a command. ``now``: whether this call enqueued it."""
+    """The result of a command. ``now`` is True if this call executed it, and False for a repeat."""
 
     landed: EnqueueResult
     now: bool = False
 
 
 def carry_out(command: Command, *, using: str, now: datetime | None = None) -> Carried:
-    """Enqueue a prepared job unless that was done before, and return the result.
+    """Enqueue a prepared job unless an earlier call has done so, and return the result.
 
-    Joins the caller's transaction, and leaves it usable whatever happens: an insert under the same id that is
-    still open elsewhere is waited for. Raises OperationMismatch, OperationExpired, keys.Refused, and
-    ForeignTransaction before any SQL.
+    Joins the caller's transaction, which stays usable after any error. Waits for an uncommitted insert with
+    the same id. Raises OperationMismatch, OperationExpired or Refused, and ForeignTransaction before any SQL.
     """
     refuse_foreign_transaction(using)
     with writing(using):
@@ -82,10 +83,10 @@ def carry_out(command: Command, *, using: str, now: datetime | None = None) -> C
                 return _too_late(command, "may have made a job that backwave_prune has deleted", using)
             refuse_never_due([command.job], at)
             if insert_new([_row(command, at)], using):
-                landed = _enqueue(command, at, using, now)
-                _record(command, landed, using)
+                enqueued = _enqueue(command, at, using, now)
+                _record(command, enqueued, using)
                 failpoint("operation: recorded")
-                return Carried(landed, now=True)
+                return Carried(enqueued, now=True)
             row = _found(command, using)
         return Carried(_landed(command, _checked(command, row), using))
 
@@ -99,24 +100,24 @@ def enqueue_by_key(
 ) -> list[EnqueueResult]:
     """Enqueue jobs with keys as ``keys.enqueue`` does, so that each can be resolved afterwards.
 
-    A new job proves its enqueue by its id. A replacement leaves no new id, so it gets an operation's row.
+    A new job's id proves that it was enqueued. A replacement creates no new id, so it gets an operation row.
     """
     if not any(job.intent and job.intent.on_conflict is OnConflict.REPLACE for job in jobs):
         return keys.enqueue(jobs, using=using, now=now)
     with writing(using):
-        landed = keys.enqueue(jobs, using=using, now=now)
+        results = keys.enqueue(jobs, using=using, now=now)
         at = clock.read(using, now)
-        # A conflict must fail here: ``resolve()`` may already have answered "not applied".
+        # A duplicate id must raise here, because ``resolve()`` may already have answered "not applied".
         Operation.objects.using(using).bulk_create(
-            _row(command_of(job), at, end)
-            for job, end in zip(jobs, landed, strict=True)
-            if end.admission is Admission.REPLACE
+            _row(command_of(job), at, enqueued)
+            for job, enqueued in zip(jobs, results, strict=True)
+            if enqueued.admission is Admission.REPLACE
         )
-    return landed
+    return results
 
 
 def _may_be_pruned(command: Command, using: str) -> bool:
-    """Whether ``backwave_prune`` may have deleted a plain enqueue's job sooner than ``known_until`` says."""
+    """Whether ``backwave_prune`` may have deleted a plain enqueue's job before ``known_until``."""
     if not command.plain:
         return False
     digests = prune_digest(), prune_digest(command.job.queue)
@@ -125,6 +126,7 @@ def _may_be_pruned(command: Command, using: str) -> bool:
 
 
 def _too_late(command: Command, why: str, using: str) -> Carried:
+    """Handle a command that is too old to execute: return its existing job, or raise OperationExpired."""
     if (job := _job(command.job, using)) is not None:
         return Carried(_of_job(job))
     raise OperationExpired(
@@ -137,14 +139,14 @@ def _too_late(command: Command, why: str, using: str) -> Carried:
 def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
     """Enqueue the job under its id, unless an enqueue without an operation has done so."""
     job = command.job
-    if job.intent is not None and (there := _job(job, using)) is not None:
-        return _of_job(there)  # else it could be taken for a generation of somebody else's
+    if job.intent is not None and (existing := _job(job, using)) is not None:
+        return _of_job(existing)  # otherwise the job could be mistaken for another enqueue's generation
     try:
         return _enqueue_by_key(job, using, now) if job.intent else _enqueue_plainly(job, at, using, now)
-    except IntegrityError:  # it was enqueued meanwhile
-        if (there := _job(job, using)) is None:
+    except IntegrityError:  # the job was enqueued concurrently
+        if (existing := _job(job, using)) is None:
             raise
-        return _of_job(there)
+        return _of_job(existing)
 
 
 def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
@@ -154,30 +156,30 @@ def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None
 
 
 def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> EnqueueResult:
-    """Enqueue a job with a key; a generation that bears its id was begun by its own enqueue."""
+    """Enqueue a job with a key. If the key already leads to this job's id, the job counts as new."""
     try:
-        [landed] = keys.enqueue([job], using=using, now=now)
+        [enqueued] = keys.enqueue([job], using=using, now=now)
     except result.Refused as refused:
-        landed = refused.landed
-        if landed.job_id != job.id:
+        enqueued = refused.landed
+        if enqueued.job_id != job.id:
             raise
-    return landed._replace(admission=Admission.NEW) if landed.job_id == job.id else landed
+    return enqueued._replace(admission=Admission.NEW) if enqueued.job_id == job.id else enqueued
 
 
-def _record(command: Command, landed: EnqueueResult, using: str) -> None:
+def _record(command: Command, enqueued: EnqueueResult, using: str) -> None:
     """Write the result into the operation's row, which is not committed yet."""
-    created = landed.job_id == command.job.id
-    _rows(command, using).update(job_id=landed.job_id, generation=landed.generation, created=created)
+    created = enqueued.job_id == command.job.id
+    _rows(command, using).update(job_id=enqueued.job_id, generation=enqueued.generation, created=created)
 
 
-def _row(command: Command, at: datetime, landed: EnqueueResult | None = None) -> Operation:
+def _row(command: Command, at: datetime, enqueued: EnqueueResult | None = None) -> Operation:
     return Operation(
         id=command.job.id,
         digest=command.digest,
         recorded_at=at,
         deadline=command.deadline,
-        job_id=None if landed is None else landed.job_id,
-        generation=None if landed is None else landed.generation,
+        job_id=None if enqueued is None else enqueued.job_id,
+        generation=None if enqueued is None else enqueued.generation,
     )
 
 
@@ -186,12 +188,13 @@ def _rows(command: Command, using: str) -> Any:
 
 
 def _found(command: Command, using: str) -> Operation:
-    """Return the row that was there when this call's own was to be inserted.
+    """Return the existing operation row, after our insert of the same id was skipped.
 
-    Avoid a lock if possible: on MySQL, all callers that waited share one, and two upgrades would deadlock.
+    Avoid a lock if possible. On MySQL all callers that waited hold a shared lock, and two of them upgrading
+    it would deadlock.
     """
     row: Operation | None = _rows(command, using).first()
-    # In a level stricter than READ COMMITTED a plain read may be of before the other's commit.
+    # At an isolation level stricter than READ COMMITTED, a plain read may miss the other caller's commit.
     return row or waiting(_rows(command, using), using=using).get()
 
 
@@ -205,7 +208,7 @@ def _checked(command: Command, row: Operation) -> Operation:
 
 
 def _landed(command: Command, row: Operation, using: str) -> EnqueueResult:
-    """Return what is recorded. Raises OperationExpired for a tombstone."""
+    """Return the result that an operation has recorded. Raises OperationExpired for a tombstone."""
     job = command.job
     if row.job_id is None:
         raise OperationExpired(
@@ -221,7 +224,7 @@ def _landed(command: Command, row: Operation, using: str) -> EnqueueResult:
 
 
 def _settled_as(job_id: UUID, queue: str, key: str, using: str) -> JobState | None:
-    """Return how a job with a key has ended, as far as its key remembers."""
+    """Return a job's final state as recorded on its key, or None if the key has no such record."""
     last = Key.objects.using(using).filter(pk=Key.id_of(queue, key), job_id=job_id)
     state = last.values_list("settled_as", flat=True).first()
     return None if state is None else JobState(state)
@@ -243,7 +246,7 @@ def _of_job(job: Job) -> EnqueueResult:
 def resolve(command: Command, *, timeout: float, using: str, now: datetime | None = None) -> Resolution:
     """Return whether a prepared enqueue was applied. If not, make sure that it never will be.
 
-    Commits by itself, and waits up to ``timeout`` seconds for an insert that is still open elsewhere. Raises
+    Commits its own transaction, and waits up to ``timeout`` seconds for an uncommitted insert. Raises
     CannotResolve inside a transaction, and OperationMismatch.
     """
     if caller_has_transaction(connections[using]):
@@ -264,7 +267,7 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
 
 
 def is_applied(id: UUID, *, using: str) -> bool:
-    """Whether the enqueue with this id has left its job, or a record of what it did. Only reads."""
+    """Whether the enqueue with this id has left a job or a recorded result. Writes nothing."""
     return (
         Job.objects.using(using).filter(pk=id, attempt__lt=LAST_ATTEMPT).exists()
         or Operation.objects.using(using).filter(pk=id, job_id__isnull=False).exists()
@@ -272,7 +275,7 @@ def is_applied(id: UUID, *, using: str) -> bool:
 
 
 def _traces(command: Command, using: str) -> Resolution:
-    """Return what can still be told: that nothing is there says nothing any more."""
+    """Resolve without writing. Records may have been pruned, so finding none means UNKNOWN."""
     row = _rows(command, using).first()
     if row is not None:
         return _resolution(_checked(command, row))
@@ -280,6 +283,7 @@ def _traces(command: Command, using: str) -> Resolution:
 
 
 def _settle(command: Command, at: datetime, using: str) -> Resolution:
+    """Resolve an enqueue, and block it with a tombstone if it was not applied."""
     if _may_be_pruned(command, using):
         return _traces(command, using)
     if not insert_new([_row(command, at)], using):
@@ -296,9 +300,9 @@ def _resolution(row: Operation) -> Resolution:
 
 
 def _barrier(job: NewJob, at: datetime) -> Job:
-    """Return the row that makes an insert of the job fail which comes too late.
+    """Return a placeholder job whose id makes a late insert of the real job fail.
 
-    It is cancelled, and its attempt is the last that there is: also sent back it would never run.
+    The placeholder is cancelled and has the highest attempt number, so it can't run even after a requeue.
     """
     return Job(
         id=job.id,
@@ -318,10 +322,10 @@ def _is_barrier(job: Job) -> bool:
 
 @contextmanager
 def _with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
-    """Open a transaction in which nobody's lock is waited for longer than this many seconds."""
-    if is_postgres(using):  # it is said of a transaction, and not of a session that a pooler may share
+    """Open a transaction in which lock waits are limited to ``seconds``."""
+    if is_postgres(using):  # set the timeout on the transaction, because a pooler may share the session
         with committing(using), lock_wait(seconds, using):
             yield
-    else:  # on SQLite the wait is at the beginning
+    else:  # set the timeout first, because SQLite waits for its lock when the transaction begins
         with lock_wait(seconds, using), committing(using):
             yield

@@ -1,5 +1,7 @@
 """Claims jobs: picks rows, then leases them with a guarded UPDATE, which is safe even without row locks."""
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
@@ -31,7 +33,7 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
     """Pick the first due jobs, and lease them to the worker.
 
     Expired jobs are cancelled instead. A job with a ``lane`` is under a limit, and becomes WAITING there. Of
-    the jobs that can't be prefetched, only as many are leased as the worker has free slots.
+    the jobs that can't be prefetched, at most one per free slot is leased.
     """
     with writing(using):
         at = clock.read(using, now)
@@ -59,8 +61,8 @@ class Pick(NamedTuple):
     expires_at: datetime | None
 
     @classmethod
-    def of(cls, row: tuple[Any, ...], at: datetime) -> "Pick":
-        """Return the job in a row of ``SELECTED``."""
+    def of(cls, row: tuple[Any, ...], at: datetime) -> Pick:
+        """Build a candidate from a row with the ``SELECTED_COLUMNS``."""
         require(_fit(*map(type, row)))
         *plain, due_at, enqueued_at, unroutable_since, expires_at, counted_attempt = row
         since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
@@ -69,17 +71,17 @@ class Pick(NamedTuple):
             (*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, (), None, left)
         )
         if job.unstarted is not None and counted_attempt != job.attempt:
-            job = job._replace(unstarted=None)  # an older worker has claimed it since
+            job = job._replace(unstarted=None)  # out of date: a worker of an older release has claimed it
         return cls(job, expires_at)
 
     @property
     def may_prefetch(self) -> bool:
-        """Whether it may be claimed before a slot is free. ``Claimed`` gives the reasons."""
+        """Whether the job may be claimed before a slot is free. ``Claimed`` documents the reasons."""
         return may_prefetch(self.job.failures, self.job.max_attempts, self.expires_at)
 
 
 def may_prefetch(failures: int, max_attempts: int, expires_at: datetime | None) -> bool:
-    """Whether a job with these numbers may be claimed before a slot is free."""
+    """Whether a job with these values may be claimed before a slot is free."""
     return failures == 0 and max_attempts > 1 and expires_at is None
 
 
@@ -156,7 +158,7 @@ def lease_jobs(
 
 _COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at", "counted_attempt"]
 
-#: What is read of a job. JSON stays text: handlers' threads decode it.
+#: The columns that a claim reads. JSON stays encoded, so that the handlers' threads do the decoding.
 SELECTED = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _COLUMNS]
 
 

@@ -1,4 +1,4 @@
-"""The success of an atomic job: the fenced UPDATE, then the history."""
+"""Writes an atomic job's success: first the fenced UPDATE, then the history."""
 
 from datetime import datetime
 
@@ -18,7 +18,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     leases, at = _guarded(settlement, worker, using, now), clock.read(using, now)
     values, completion = row_values([settlement], at, using), CompletionResult.DONE
     with by_primary_key(using):
-        if not leases.filter(latching=None).update(**values):  # one UPDATE does for a job without children
+        if not leases.filter(latching=None).update(**values):  # a job without children needs only this UPDATE
             if not leases.update(**values):
                 return CompletionResult.STALE
             completion = CompletionResult.HAS_CHILDREN
@@ -30,8 +30,8 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
 def _guarded(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
     leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
-        # Nobody could write since the transaction checked the fence, so even a lapsed lease is still ours.
+        # Nothing else could write since this transaction checked the fence, so even an expired lease is safe.
         return leases.held_by(worker, settlement.key.attempt)
-    # MySQL's clock stops at the start of a statement, so wait for the lock in a separate one.
+    # MySQL's clock is fixed at the start of a statement, so wait for the lock in a separate statement.
     list(waiting(leases, using=using).values_list("pk"))
     return fence.held([settlement.job_id], settlement.key.attempt, worker, using=using, now=now)

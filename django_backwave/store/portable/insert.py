@@ -12,7 +12,7 @@ from django_backwave.store.database.bulk_insert import insert_columns
 
 
 def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    """Insert jobs that were enqueued at this instant. Other columns get the model's default."""
+    """Insert jobs with the enqueue time ``at``. Columns that a job doesn't set get the model's default."""
     defaults = {
         field.attname: [field.get_default()] * len(jobs)
         for field in Job._meta.concrete_fields

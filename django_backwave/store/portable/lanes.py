@@ -28,12 +28,15 @@ from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
 
-#: How many lanes' first jobs one statement reads, and how many locked jobs of a lane a start may skip.
-HEADS, PASSED = 200, 50
+#: How many lanes one statement reads the first jobs of.
+HEADS = 200
+
+#: How many locked jobs of a lane a start may skip.
+PASSED = 50
 
 
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
-    """Return the lanes of a queue's next ``size`` jobs, last first, and whether there may be more."""
+    """Return the lanes of a queue's next ``size`` jobs in descending order, and whether more may follow."""
     jobs = waiting_jobs(using).filter(Q(lane__lt=below) if below else Q(), queue=queue, lane__gt="")
     lanes = list(jobs.order_by("-lane").values_list("lane", flat=True)[:size])
     require(all(isinstance(lane, str) for lane in lanes))
@@ -56,7 +59,7 @@ def read_heads(
 def _first_jobs(
     columns: str, queue: str, counts: Mapping[str, int], at: datetime, using: str
 ) -> Iterator[tuple[Any, ...]]:
-    """Yield columns of the first jobs of each lane. Raw SQL: on SQLite the ORM has no UNION of slices."""
+    """Yield columns of each lane's first jobs. This is raw SQL, as the ORM can't UNION slices on SQLite."""
     connection = connections[using]
     instant = InstantField().get_db_prep_value(at, connection)
     first = f"""SELECT * FROM (
@@ -77,7 +80,7 @@ def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
-    """Read these rows of limits and lanes, with their places."""
+    """Read the ``Limit`` rows with these keys, and their ``Place`` rows."""
     rows = {
         key: LimitRow(key, to_utc(at), until and to_utc(until), *rest)
         for key, at, until, *rest in _limits(keys, using=using)
@@ -109,7 +112,7 @@ def start(
     using: str,
     now: datetime | None,
 ) -> Started:
-    """Start a job for each grant that still holds. Only PostgreSQL needs the hints in ``start_after``."""
+    """Start a job for each grant that is still valid. Ignores ``start_after``, a hint for PostgreSQL."""
     with writing(using):
         won = _still_valid(grants, using)
         at = clock.read(using, now)
@@ -129,7 +132,7 @@ def start(
 
 
 def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
-    """Lock paces and places, and return the grants whose rows could be locked and are still as read."""
+    """Lock the grants' rate limits and places. Return the grants whose rows are now locked and unchanged."""
     paces = {gate.row.key for each in grants for gate in each.paces}
     takes = dict(_lock(paces, model=Limit, column="takes", using=using))
     places = [place.id for each in grants for place in each.places]
@@ -151,7 +154,7 @@ def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, usi
 def _lock_first(
     request: ClaimRequest, counts: Mapping[str, int], at: datetime, using: str
 ) -> dict[str, list[Pick]]:
-    """Lock each lane's first unlocked jobs. By primary key, because a sort on MySQL locks all it reads."""
+    """Lock each lane's first unlocked jobs by primary key, because a sort on MySQL locks all it reads."""
     first, mine = _first_ids(request.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
 
     def in_order(lane: str) -> Iterator[UUID]:
@@ -190,6 +193,7 @@ def _lock_jobs(
 
 
 def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
+    """Assign the granted places to the started jobs, and count the starts against the rate limits."""
     places = [
         Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fencing_number or 0)
         for grant, job in started

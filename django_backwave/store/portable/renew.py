@@ -47,7 +47,7 @@ def renew(
                 _renew_rows, held, ends=ends, progress=text, cause=cause, worker=worker, using=using, now=now
             )
             count = renewing(keys)
-            if 0 < count < len(keys):  # the count does not say which, so repeat it for each: that is harmless
+            if 0 < count < len(keys):  # the count doesn't show which were renewed, so repeat it one by one
                 keys = [key for key in keys if renewing([key])]
             if count:
                 renewals |= {key: found[key][1] is not None for key in keys}

@@ -1,4 +1,4 @@
-"""Finds the queues with ready jobs, with one query for each step through the index."""
+"""Finds the queues with ready jobs, with one query per index lookup."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -12,7 +12,7 @@ from django_backwave.store.database import clock
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
-    """Return the seconds until the earliest job of each queue is due. Reads the clock only if one has any."""
+    """Return the seconds until each queue's earliest job is due. Reads the clock only if there are jobs."""
     due: dict[str, float] = {}
     for queue in ready_queues(queues, using):
         if firsts := [at for level in priorities(queue, using) for at in _first(queue, level, using)]:

@@ -1,4 +1,4 @@
-"""Writes outcomes: locks the free rows, sends one fenced UPDATE for each group, then writes the history."""
+"""Writes outcomes: locks the available rows, sends one fenced UPDATE per group, then writes the history."""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -28,9 +28,9 @@ def settle(
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, Verdict]:
-    """Write the settlements that pass the fence, and return a verdict for those only.
+    """Write the settlements that pass the fence, and return verdicts only for the written ones.
 
-    It skips locked rows, and jobs that have children unless ``with_parents`` is set.
+    Skips locked rows. Also skips jobs that have children, unless ``with_parents`` is set.
     """
     write = partial(
         _write_groups, settlements, with_parents=with_parents, worker=worker, using=using, now=now
@@ -38,13 +38,13 @@ def settle(
     try:
         matched = write(group_key=_same_values)
     except _TornGroup:
-        matched = write(group_key=lambda each: each.key)  # that was rolled back: send one UPDATE for each job
+        matched = write(group_key=lambda each: each.key)  # the first try was rolled back: one UPDATE per job
     cancelled = JobState.CANCELLED
     return {s.key: Verdict.CANCELLED if s.decision.state is cancelled else Verdict.APPLIED for s in matched}
 
 
 class _TornGroup(Exception):
-    """An UPDATE for several rows matched only some of them, and does not say which."""
+    """An UPDATE for several rows matched only some of them, and the row count doesn't show which."""
 
 
 def _write_groups(

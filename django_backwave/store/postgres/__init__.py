@@ -1,1 +1,1 @@
-"""PostgreSQL's own statements: one for a whole batch, where other databases take several."""
+"""The engine for PostgreSQL: one SQL statement per batch, where the portable engine needs several."""

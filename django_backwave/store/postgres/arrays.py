@@ -1,7 +1,7 @@
-"""Arrays as PostgreSQL writes them in text: one parameter for a column of a batch.
+"""Formats PostgreSQL array literals, so that each column of a batch is sent as one parameter.
 
-The driver's own conversion of a list asks each element for its type; here a column is of one type, and a
-batch has fifteen of them.
+The driver's own list conversion checks the type of each element. That is wasted time here, because each
+column has a single type, and a batch has about fifteen columns.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,24 +28,24 @@ def flags(values: Iterable[bool]) -> str:
 
 
 def instants(values: Iterable[datetime | None]) -> str:
-    """Return an array of aware instants or NULLs."""
+    """Return an array of aware datetimes or NULLs."""
     texts: list[str] = []
     last, text = None, "NULL"
     for value in values:
-        if value != last:  # neighbours often have the same instant, so format it once
+        if value != last:  # neighbours often have the same timestamp, so format it once
             last, text = value, "NULL" if value is None else f'"{value.isoformat()}"'
         texts.append(text)
     return "{" + ",".join(texts) + "}"
 
 
 def texts(values: Iterable[str | None]) -> str:
-    """Return an array of texts or NULLs."""
+    """Return an array of strings or NULLs."""
     return _array(list(values), _text)
 
 
 def _array[T](values: list[T | None], element: Callable[[T], str]) -> str:
     first = values[0] if values else None
-    # Most columns hold one value throughout, so format it once. Not so for zero, because 0.0 equals -0.0.
+    # Most columns repeat one value, so format it once. Zero is excluded, because 0.0 equals -0.0.
     if first != 0 and values.count(first) == len(values):
         return "{" + ",".join(["NULL" if first is None else element(first)] * len(values)) + "}"
     return "{" + ",".join(["NULL" if value is None else element(value) for value in values]) + "}"
@@ -57,5 +57,5 @@ def _text(value: str) -> str:
 
 
 def type_of(field: Any, using: str) -> str:
-    """Return a column's type without its length: a cast to that length would cut a text off silently."""
+    """Return a column's type without its length, because a cast to that length would truncate silently."""
     return str(field.db_type(connections[using])).partition("(")[0]

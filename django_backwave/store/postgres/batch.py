@@ -1,8 +1,8 @@
-"""PostgreSQL: claim and settle as one statement each, and both together as one.
+"""Runs a claim, a settle, or both together as a single PostgreSQL statement.
 
-A claim locks its rows with SKIP LOCKED and begins their leases; a settle finds the rows that the fence lets
-through, locks them, and writes job, history and tags. One statement is one transaction and one round trip;
-a worker under load settles one batch and claims the next in the same.
+A claim locks its rows with SKIP LOCKED and starts their leases. A settle locks the rows that pass the fence,
+and writes the jobs, their history and their tags. One statement is one transaction and one round trip. A busy
+worker settles one batch and claims the next batch in the same statement.
 """
 
 from collections.abc import Sequence
@@ -65,10 +65,10 @@ def settle(
 def _read_rows(
     rows: list[tuple[Any, ...]], settlements: Sequence[Settlement]
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
-    """Read the statement's rows. A job's row starts with whether it has expired, its id and its name.
+    """Parse the statement's rows. A job's row starts with an "expired" flag, the job's id and its name.
 
-    A row without an id is a ``summary``: the settle's has the text for ``_verdicts``, and the claim's has the
-    number of skipped jobs.
+    A row without an id is a summary row. The settle's summary holds the string for ``_parse_verdicts``, and
+    the claim's summary holds the number of skipped jobs.
     """
     jobs: list[Claimed] = []
     expired: list[ExpiredJob] = []
@@ -89,7 +89,7 @@ def _read_rows(
 
 
 def _verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, Verdict]:
-    """Read the positions in the batch of the written settlements: counted from 1, negative if cancelled."""
+    """Parse the batch positions of the written settlements. They count from 1; negative means cancelled."""
     return {
         settlements[abs(position) - 1].key: Verdict.APPLIED if position > 0 else Verdict.CANCELLED
         for position in map(int, settled.split())

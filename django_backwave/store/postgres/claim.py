@@ -23,7 +23,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
     """Return the part of a statement that claims the requested jobs."""
     values: dict[str, Any] = {
         "queue": request.queue,
-        # A parameter, because it varies from claim to claim and the driver caches each text that it parses.
+        # A parameter, because the limit varies and the driver caches every distinct SQL string.
         "limit": request.limit,
         "lease": request.lease,
         "slots": request.slots,
@@ -58,7 +58,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
     return Part("claim", tables, select, values)
 
 
-#: Every priority that a queue's ready jobs have, highest first, one index step each.
+#: The distinct priorities of a queue's ready jobs, highest first, with one index lookup each.
 _LEVELS = f"""level(priority) AS (
             (SELECT j.priority FROM {{table}} j
               WHERE j.state = {READY} AND j.queue = %(queue)s
@@ -71,7 +71,7 @@ _LEVELS = f"""level(priority) AS (
         )"""
 
 
-#: The same for many queues, one after the other: due jobs may have a queue's lowest priority.
+#: The priorities of several queues, queue by queue. All are listed, as the due jobs may have the lowest one.
 _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
             SELECT given.queue, track.priority
               FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
@@ -89,7 +89,7 @@ _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
 
 
 #: Joins the request's ``start_after``, which the SQL calls ``past``. While an old snapshot is open, jobs that
-#: were claimed long ago stay in the index, and without this hint each claim would walk over all of them.
+#: were claimed long ago stay in the index, and without this hint each claim would scan all of them.
 _PAST = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
                              %(past_ids)s::uuid[]) AS past(priority, due_at, id)
                     ON past.priority = level.priority{and_queue}"""
@@ -122,12 +122,13 @@ def _claim_sql(
     #   lined     it is under a limit, and becomes WAITING in its lane
     #   unrun     late or lined, so it gets no lease
     #   may_wait  it may be prefetched
-    # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
-    # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.
+    # Without MATERIALIZED, the planner may run the LIMIT again and claim too many jobs. There is no sort
+    # above the LATERAL, because a sort would lock `limit` rows per priority and hide them from other workers.
     levels = _WINDOWS if windowed else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
     queue = "level.queue" if many else "%(queue)s"
     behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
-    condition = _IN_WINDOW if windowed else _BEYOND if hinted else ""
+    after_hint = _BEYOND if hinted else ""
+    condition = _IN_WINDOW if windowed else after_hint
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
               FROM level{behind} CROSS JOIN LATERAL (
@@ -159,7 +160,7 @@ def _claim_sql(
 
 
 def returned(moment: str) -> str:
-    """Return the columns that ``claimed_of`` reads, after a first one of the caller's."""
+    """Return the RETURNING columns for ``parse_claimed_row``. The caller adds one column before them."""
     return f"""{", ".join(f'j."{name}"' for name in CLAIMED)},
                ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
@@ -170,7 +171,7 @@ def returned(moment: str) -> str:
 
 
 class Aware(dict["datetime", "datetime"]):
-    """Maps the statement's naive UTC datetimes to aware ones. A cache, because a batch repeats a few."""
+    """Maps naive UTC datetimes to aware ones. It caches them, because a batch repeats the same few values."""
 
     def __missing__(self, at: datetime) -> datetime:
         aware = self[at] = at.replace(tzinfo=UTC)
@@ -178,7 +179,7 @@ class Aware(dict["datetime", "datetime"]):
 
 
 def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
-    """Return the job in a row of a statement's answer."""
+    """Build a claimed job from a result row. The row's first column is ignored."""
     due, enqueued, claimed, unroutable_for, expires_in, may_prefetch = row[-6:]
     return Claimed._make(
         (
@@ -197,7 +198,7 @@ def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
     )
 
 
-#: Keeps only as many jobs that can't be prefetched as there are free slots. The rest stay READY, and their
+#: Keeps at most one job per free slot among the jobs that can't be prefetched. The rest stay READY, and their
 #: locks end with the transaction.
 _CHOSEN = """, chosen AS (
             SELECT id, late, unrun FROM (
@@ -208,7 +209,7 @@ _CHOSEN = """, chosen AS (
         )"""
 
 
-#: While names are paused: ``level`` lists the request's windows, and replaces ``_LEVELS``.
+#: Replaces ``_PRIORITIES_OF_QUEUE`` while names are paused. ``level`` then lists the request's windows.
 _WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
             SELECT * FROM unnest(%(priorities)s::smallint[],
                                  %(after_at)s::timestamptz[], %(after_id)s::uuid[],

@@ -1,4 +1,4 @@
-"""The success of an atomic job in one round trip: the last checks, the fenced UPDATE, and the history."""
+"""Writes an atomic job's success in one round trip: constraint checks, the fenced UPDATE and the history."""
 
 from datetime import datetime
 from functools import cache
@@ -15,18 +15,18 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.postgres import plan_cache
 
-#: Milliseconds that the fenced UPDATE waits for somebody else's lock on the job's row.
+#: How long the fenced UPDATE waits if the job's row is locked.
 LOCK_WAIT = 10_000
 
 
 def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
-    """Check deferred constraints, wait for the job's row, and write a success if the fence lets it."""
-    if clock.is_virtual():  # ``run_jobs`` gives its handlers no ``now``
+    """Check deferred constraints, wait for the job's row, and write the success if it passes the fence."""
+    if clock.is_virtual():  # under ``run_jobs()`` no ``now`` is passed in, so read the virtual clock
         now = clock.read(using, now)
     quote = connections[using].ops.quote_name
     tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
     sql = _complete_sql(*tables, clock.instant_sql(now), notifies=notify.enabled())
-    # A constraint that fails here is the handler's failure. At COMMIT its outcome would be in doubt.
+    # A constraint that fails here counts as the handler's failure. At COMMIT the outcome would be in doubt.
     checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT:d}"]
     values = {
         "id": settlement.job_id,

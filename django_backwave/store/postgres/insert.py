@@ -15,7 +15,7 @@ from django_backwave.store.postgres import arrays
 
 
 def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    """Insert jobs with one statement and a few arrays: a model instance for each costs five times as much.
+    """Insert jobs with one statement and a few arrays. Model instances would take five times longer.
 
     A value that all jobs share is sent once. Other columns get the model's default.
     """
@@ -66,7 +66,7 @@ def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_fai
         )
 
 
-#: How a column's values are written as an array, by its type; all others are numbers.
+#: The array encoder for each column type. Every other type is encoded as numbers.
 _ARRAYS: dict[str, Callable[[Any], str]] = {
     "uuid": arrays.uuids,
     "varchar": arrays.texts,

@@ -21,9 +21,9 @@ _WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
 
 
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
-    """Return the next ``size`` lanes of a queue, last first, and whether there may be more.
+    """Return the next ``size`` lanes of a queue in descending order, and whether there may be more.
 
-    Backwards, because while an old snapshot is open, a lane begins with index entries of jobs that are gone.
+    The index is read backwards, because while an old snapshot is open, each lane starts with dead entries.
     """
     step = f"SELECT j.lane FROM {_WAITING} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
     sql = f"""
@@ -46,7 +46,7 @@ def read_heads(
     using: str,
     now: datetime | None,
 ) -> list[Head]:
-    """Return the next job of each lane that has one. ``start_after``: where to begin in some of the lanes."""
+    """Return the next job of each non-empty lane. ``start_after`` has start positions for some lanes."""
     columns = f"j.id, j.name, ({readable('j.due_at')}) AT TIME ZONE 'UTC'"
     first = _first_sql(columns, "", "1", clock.statement_sql(now), hinted=bool(start_after))
     hints = _PAST if start_after else ""
@@ -58,7 +58,7 @@ def read_heads(
 
 
 def _first_sql(columns: str, condition: str, limit: str, statement: str, *, hinted: bool) -> str:
-    """Return what selects the first jobs of ``turn.lane`` that may start."""
+    """Return a SELECT for the first jobs that may start in the lane ``turn.lane``."""
     first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
                    AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
                    {condition} {{}}
@@ -77,7 +77,7 @@ def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
-    """Read these rows of limits and lanes, with their places. There must be at least one key."""
+    """Read the ``Limit`` rows with these keys, and their ``Place`` rows. ``keys`` must not be empty."""
     found = plan_cache.fetch(
         "gates", _gates_sql(clock.moment_sql(now)), {"keys": arrays.texts(keys), "now": now}, using=using
     )
@@ -113,7 +113,7 @@ def start(
     using: str,
     now: datetime | None,
 ) -> Started:
-    """Start a job for each grant that still holds. ``start_after``: where to begin in some of the lanes."""
+    """Start a job for each grant that is still valid. ``start_after`` has start positions for some lanes."""
     places = [(nth, place) for nth, each in enumerate(grants, 1) for place in each.places]
     paces = [(nth, gate) for nth, each in enumerate(grants, 1) for gate in each.paces]
     paced = list(dict.fromkeys(gate for _, gate in paces))
@@ -148,9 +148,13 @@ def start(
 
 @cache
 def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> str:
-    # ``lost`` and ``won`` are the grants whose rows have changed or are locked, and the others; ``nth`` is a
-    # grant's number. ``without`` is ``skip_names``. ``g.place`` is a place's id, but ``due.place`` is only a
-    # job's index among those picked from its lane.
+    # Names in the SQL:
+    #   lost       the grants whose rows have changed or are locked
+    #   won        the other grants
+    #   nth        a grant's number
+    #   without    the request's ``skip_names``
+    #   g.place    the id of a ``Place``
+    #   due.place  a job's index among the jobs picked from its lane
     # ``filled`` is an upsert that never inserts, because the places exist and are locked. An UPDATE with a
     # join would get a plan that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
@@ -190,7 +194,7 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
 
 _MOMENT = "(SELECT at FROM moment)"
 
-#: The places and the paces that each grant needs. It gets all or none.
+#: The places and the rate limits that each grant needs. A grant gets all of them or none.
 _PLACE_OF = """unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(place_gates)s::varchar[],
                %(numbers)s::int[], %(seen)s::bigint[]) AS g(nth, place, gate, number, seen)"""
 _PACE_OF = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"

@@ -1,7 +1,7 @@
-"""Plans: on a worker's own connection PostgreSQL plans a statement once, and keeps the plan.
+"""Prepares the frequent statements, so that PostgreSQL plans each only once per connection.
 
-Planning a claim or settle takes longer than running it, so these statements are prepared by name. The name
-contains a digest of the text, so not even a pooler can mix two of them up.
+Planning a claim or a settle takes longer than running it, so these statements are prepared by name. The name
+contains a hash of the SQL, so that not even a pooler can mix up two statements.
 
 ``PLANNER_SETTINGS`` forbids table scans and sorts, so a plan made for empty tables also suits full ones.
 If a pooler drops these settings or changes the session, statements are sent unprepared.
@@ -24,11 +24,11 @@ from django_backwave.store.database.errors import sqlstate
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.database.transactions import is_pooled
 
-#: In a connection's settings: whether plans may be kept on it.
+#: The key in a connection's ``settings_dict`` that allows prepared statements on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"
 
-#: Parameters of a session whose plans do not depend on how full the tables are just now, nor on the values of
-#: the moment. Our statements find each row by an index, and end in milliseconds: to compile one takes longer.
+#: Session settings that make plans independent of the current table sizes and parameter values. Our
+#: statements find each row by an index and finish in milliseconds, so JIT compilation would only slow them.
 PLANNER_SETTINGS = {
     "plan_cache_mode": "force_generic_plan",
     "enable_seqscan": "off",
@@ -36,11 +36,11 @@ PLANNER_SETTINGS = {
     "jit": "off",
 }
 
-#: Precedes a statement of ours on a handler's connection.
+#: Is sent before each of our prepared statements on a handler's connection.
 NO_SCANS = "SET LOCAL enable_seqscan = off; "
 
-#: Errors after which no plans are kept: an unknown or duplicate name (a pooler), and a changed result type (a
-#: migration).
+#: Errors that turn preparing off for the connection: an unknown or duplicate name (caused by a pooler), or a
+#: changed result type (caused by a migration).
 _NAME_ERRORS = frozenset({"26000", "42P05"})
 _PLAN_ERRORS = _NAME_ERRORS | {"0A000"}
 
@@ -51,12 +51,12 @@ _IDLE = 0
 
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
-#: The names that each connection has prepared; None if nothing is kept on it.
+#: The statement names that each connection has prepared, or None if preparing is off for the connection.
 _names: WeakKeyDictionary[Any, set[str] | None] = WeakKeyDictionary()
 
 
 class _Statement(NamedTuple):
-    """A statement as it is prepared and executed, and its parameters in order."""
+    """A statement's name, its PREPARE and EXECUTE commands, and its parameter names in order."""
 
     name: str
     prepare: str
@@ -65,13 +65,13 @@ class _Statement(NamedTuple):
 
 
 def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list[tuple[Any, ...]]:
-    """Run a statement of ours and return its rows, by a kept plan where that is possible.
+    """Run a statement and return its rows. The statement is prepared if the connection allows that.
 
-    ``what``: its label in ``pg_stat_activity`` and ``pg_prepared_statements``. If it fails, an open
+    ``what`` is its label in ``pg_stat_activity`` and ``pg_prepared_statements``. After an error, an open
     transaction stays usable, unless this was that transaction's first statement on a worker's connection.
     """
     connection = connections[using]
-    # Outside a transaction a statement is atomic by itself, and the first one has nothing to lose.
+    # No savepoint is needed outside a transaction, or for its first statement: there is no work to lose.
     is_own = connection.settings_dict.get(KEPT) and (not connection.in_atomic_block or _is_first(connection))
     names = _names_of(connection, _has_planner_settings) if is_own else None
     safe = transaction.atomic(using=using) if connection.in_atomic_block and not is_own else nullcontext()
@@ -85,9 +85,9 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
 
 
 def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
-    """Run a statement of ours on a handler's connection, and return how many rows it has written.
+    """Run a statement on a handler's connection, and return how many rows it has written.
 
-    That session has the project's settings, so each call forbids table scans for itself.
+    That session lacks ``PLANNER_SETTINGS``, so each prepared call disables table scans for itself.
     """
     connection, statement = connections[using], _statement(what, sql, NO_SCANS)
     names = None if needs_commit(connection) else _names_of(connection, _may_prepare)
@@ -102,12 +102,12 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
 
 
 def last_row(what: str, before: list[str], sql: str, values: Mapping[str, Any], *, using: str) -> Any:
-    """In a handler's transaction, run commands and then a statement of ours, and return its first row.
+    """In a handler's transaction, run the commands in ``before`` and then ``sql``, and return its first row.
 
-    A savepoint precedes the kept plan. If the session has lost that plan, the handler's work is not lost too.
+    A savepoint is set first, so that the handler's work survives if the prepared statement has disappeared.
     """
     connection, statement = connections[using], _statement(what, sql, NO_SCANS)
-    # A test's transaction goes on afterwards, and must keep its planner's settings.
+    # Under a virtual clock the test's transaction continues afterwards, and must keep its planner settings.
     names = None if clock.is_virtual() else _names_of(connection, _may_prepare)
     with connection.cursor() as cursor:
         if names is None or not fills_in_values(cursor):
@@ -115,7 +115,7 @@ def last_row(what: str, before: list[str], sql: str, values: Mapping[str, Any], 
         before = [*before, f"SAVEPOINT {_BEFORE_PLAN}"]
         try:
             if statement.name not in names:
-                cursor.execute("; ".join([*before, statement.prepare]))  # it outlasts a rollback
+                cursor.execute("; ".join([*before, statement.prepare]))  # PREPARE survives a rollback
                 names.add(statement.name)
                 before = []
             given = [values[parameter] for parameter in statement.parameters]
@@ -143,7 +143,7 @@ def _row_after(commands: list[str], sql: str, values: Any, cursor: Any) -> Any:
 def fills_in_values(cursor: Any) -> bool:
     """Whether Django's cursor writes the values into the SQL, as every cursor of psycopg2 does.
 
-    Only then can it send several commands at once, or an EXECUTE: the server binds values for neither.
+    Only such a cursor can send several commands together, or an EXECUTE. The server can't bind their values.
     """
     return isinstance(cursor.cursor, getattr(cursor.db.Database, "ClientCursor", object))
 
@@ -168,7 +168,7 @@ def _names_of(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] |
 
 
 def took_parameters(connection: Any) -> bool:
-    """Whether the server got ``PLANNER_SETTINGS`` at startup: a pooler drops them."""
+    """Whether the server received ``PLANNER_SETTINGS`` at connection startup. A pooler drops them."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT 1 FROM pg_settings WHERE name = ANY(%s) AND source = 'client'", [list(PLANNER_SETTINGS)]
@@ -194,7 +194,7 @@ def _execute(
     except DatabaseError as error:
         if sqlstate(error) not in _PLAN_ERRORS:
             raise
-        # It was refused before it did anything.
+        # The statement failed before it had any effect, so it is safe to resend it unprepared.
         _names[cursor.db.connection] = None
         if cursor.db.in_atomic_block:
             with cursor.db.wrap_database_errors:

@@ -1,4 +1,4 @@
-"""The SQL of a settle: it locks the rows that pass the fence, and writes job, history and tags."""
+"""The SQL of a settle, which locks the rows that pass the fence, and writes the jobs, history and tags."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -47,8 +47,8 @@ def settle_part(
 
 
 def _reported(column: str, kind: str, row: str = "m") -> str:
-    """Return SQL that looks up a row's value in an array with one element per variant: see ``_arrays``."""
-    return f"(%({column})s::{kind}[])[{row}.word]"
+    """Return SQL that looks up a row's value in a per-variant array. See ``_settlement_arrays``."""
+    return f"(%({column})s::{kind}[])[{row}.variant]"
 
 
 _HAS_ENDED = f"m.cancelled OR m.state >= {SUCCEEDED}"
@@ -65,27 +65,28 @@ def _settle_sql(
     notifies: bool,
     with_parents: bool,
 ) -> str:
-    # ``mine`` locks the rows that pass the fence. In it ``place`` is a settlement's position in the batch,
-    # ``word`` is the number of its variant, and ``asked`` says that the job's cancel was requested.
-    # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
+    # ``mine`` locks the rows that pass the fence. In it, ``place`` is a settlement's position in the batch,
+    # and ``asked`` says that the job's cancel was requested.
+    # The lock is in a LATERAL subquery, because a plain join with unnest makes the planner scan the table.
     # ``tags`` is None for a batch without tags, which is the usual case and needs no INSERT for them.
     tagged = f"""
         , tagged AS (
             INSERT INTO {tags} (job_id, "key", "value")
-            SELECT m.id, t.word_key, t.word_value
+            SELECT m.id, t.tag_key, t.tag_value
               FROM unnest(%(tag_ids)s::uuid[], %(tag_numbers)s::int[], %(tag_keys)s::varchar[],
-                   %(tag_values)s::varchar[]) AS t(id, attempt, word_key, word_value)
+                   %(tag_values)s::varchar[]) AS t(id, attempt, tag_key, tag_value)
               JOIN mine m ON m.id = t.id AND m.attempt = t.attempt
             ON CONFLICT DO NOTHING
         )"""
     return f"""mine AS MATERIALIZED (
-            SELECT v.id, v.attempt, v.word, v.place, {_reported("states", "smallint", "v")} AS state,
+            SELECT v.id, v.attempt, v.variant, v.place, {_reported("states", "smallint", "v")} AS state,
                    held.unstarted,
                    held.asked AND {_reported("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
                    {_reported("claims", "timestamptz", "v")}
                    + make_interval(secs => v.started_after) AS started_at
-              FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(words)s::int[], %(started_afters)s::float8[])
-                   WITH ORDINALITY AS v(id, attempt, word, started_after, place)
+              FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(variants)s::int[],
+                   %(started_afters)s::float8[])
+                   WITH ORDINALITY AS v(id, attempt, variant, started_after, place)
              CROSS JOIN LATERAL (
                 SELECT j.cancel_requested_at IS NOT NULL AS asked, COALESCE(j.unstarted, 0) AS unstarted
                   FROM {jobs} j
@@ -143,10 +144,10 @@ _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 
 
 def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
-    """Return a batch as arrays. The first four have an element for each job, the others for each variant.
+    """Return a batch as arrays. The first four have one element per job, and the others one per variant.
 
-    A variant is a distinct combination of decision, the two flags, progress and time of the claim. There are
-    few, because a busy worker's jobs mostly were claimed together and have succeeded without output.
+    A variant is a distinct combination of decision, ``recorded``, ``unstarted``, progress and claim time.
+    There are few, because most of a busy worker's jobs are claimed together and succeed without output.
     """
     numbers: dict[tuple[Decision, bool, bool, str | None, datetime], int] = {}
     variants = [
@@ -160,8 +161,8 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
     return {
         "ids": arrays.uuids([settlement.report.job.job_id for settlement in settlements]),
         "numbers": arrays.numbers([settlement.report.job.attempt for settlement in settlements]),
-        "words": arrays.numbers(variants),
-        # The SQL adds these to the claim's time. In Python that takes longer than all the other columns.
+        "variants": arrays.numbers(variants),
+        # The SQL adds these offsets to the claim time. In Python that would cost more than all other columns.
         "started_afters": arrays.numbers([settlement.report.started_after for settlement in settlements]),
         "claims": arrays.instants(claims),
         "states": arrays.numbers([decision.state.value for decision in decisions]),

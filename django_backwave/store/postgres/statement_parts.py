@@ -1,4 +1,4 @@
-"""The shape that a claim and a settle share, so that they can be one statement."""
+"""Building blocks that let a claim and a settle be combined into one SQL statement."""
 
 from __future__ import annotations
 
@@ -21,15 +21,16 @@ class Part:
     values: dict[str, Any]
 
 
-#: The two columns that a summary row uses.
-TEXT, NUMBER = 1 + CLAIMED.index("payload"), 1 + CLAIMED.index("attempt")
+#: The indexes of the two columns that a summary row uses.
+TEXT = 1 + CLAIMED.index("payload")
+NUMBER = 1 + CLAIMED.index("attempt")
 
 
 @cache
 def summary(using: str, *, text: str = "NULL::text", number: str = "NULL::int") -> str:
-    """Return the SELECT of a row that is shaped like a claimed job, but holds only a text and a number.
+    """Return a SELECT for a row with the columns of a claimed job, which holds only a string and a number.
 
-    One such row answers a whole settle. A row for each report would be most of a busy worker's traffic.
+    One such row reports a whole settle. One row per report would be most of a busy worker's traffic.
     """
     kinds = (arrays.type_of(Job._meta.get_field(name), using) for name in CLAIMED)
     row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "float8", "bool")]

@@ -1,10 +1,10 @@
 """The marks of a Celery task's job: which attempt has started it, and when it was revoked or requeued.
 
-Most tasks must start at most once. The history can't tell whether one has, because a claim is no start. So
-each start writes a mark through the fence.
+Most tasks must start at most once. The job's history can't show whether a task has started, because a claimed
+job may never start. So each start writes a mark through the fence.
 
-Outcomes are written in batches, so a worker that dies leaves quick tasks that have succeeded without one. The
-mark of a start therefore also names the attempt that has just succeeded in the same thread.
+Outcomes are written in batches, so a worker may die before it records the success of a short task. Therefore
+each start mark also names the attempt that has just succeeded in the same thread.
 """
 
 from collections.abc import Collection, Mapping
@@ -23,17 +23,19 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store.database import clock
 from django_backwave.store.running import marks
 
-#: The names of the marks. Each holds the number of the job's last attempt at that time.
-STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeued"
+#: The names of the marks. Each mark stores the number of the job's latest attempt when it was written.
+STARTED = "celery-started"
+REVOKED = "celery-revoked"
+REQUEUED = "celery-requeued"
 
-#: So many marks after a task's own are searched for the one that tells of its success. No index has it.
+#: How many later marks are searched for the one that records a task's success. That search has no index.
 SEARCHED = 50_000
 
 
 def start(key: AttemptKey, *, after: AttemptKey | None = None, worker: str, using: str) -> bool:
     """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested.
 
-    ``after``: an attempt whose task has succeeded.
+    ``after`` is the thread's previous attempt, if its task has succeeded.
     """
     result = EncodedJSON(encode_json([_name(after)])) if after else None
     return marks.put(key, STARTED, result=result, unless_cancelled=True, worker=worker, using=using)
@@ -48,23 +50,23 @@ def is_unwanted(key: AttemptKey, *, using: str) -> bool:
 def asked_to_stop(*, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested."""
     leases: LeaseQuerySet = Lease.objects.using(using)
-    # ORDER BY forces the index of leases. Without it, PostgreSQL may read the whole table to find nothing.
+    # ORDER BY forces the lease index. Without it, PostgreSQL may scan the whole table and find nothing.
     return leases.filter(
         lease_expires_at__isnull=False, schema=SCHEMA, cancel_requested_at__isnull=False
     ).order_by("lease_expires_at")
 
 
 def asked_to_stop_unheard(*, since: datetime, using: str) -> LeaseQuerySet:
-    """Return those of ``asked_to_stop`` whose worker has not reported since that time."""
+    """Return the running tasks whose cancel was requested, and whose worker was not seen after ``since``."""
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
     return asked_to_stop(using=using).exclude(worker__in=alive.values("name"))
 
 
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
-    """Whether the start of another task tells that this attempt's task has succeeded."""
+    """Whether a later task's start mark records that this attempt has succeeded."""
     starts = Mark.objects.using(using).filter(name=STARTED)
     own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
-    # The search is in the text, because a mark that 0.3 wrote may name two attempts.
+    # Search the JSON as text, because a mark written by version 0.3 may name two attempts.
     naming = starts.alias(text=Cast("result", TextField())).filter(text__contains=encode_json(_name(key)))
     return any(naming.filter(pk__range=(pk, pk + SEARCHED)).exists() for pk in own)
 
@@ -88,28 +90,28 @@ def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
 
 
 def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let the tasks among these jobs start afresh. The caller has locked their rows."""
+    """Mark the Celery tasks among these jobs as requeued, so they may start again. Lock their rows first."""
     tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
     mark(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
 
 
 def marks_of(job_id: UUID, *, using: str) -> dict[str, int]:
-    """Return the attempt in each mark of a job, by the mark's name."""
+    """Return the attempt number in each of a job's marks, by the mark's name."""
     return dict(Mark.objects.using(using).filter(job_id=job_id).values_list("name", "attempt"))
 
 
 def first_started_at(job_ids: Collection[UUID], *, using: str) -> dict[UUID, datetime]:
-    """Return the instant of the first start, for each of these jobs that has had one."""
+    """Return the time of the first start by job id. Omits jobs that have never started."""
     found = Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED)
     return dict(found.values_list("job_id", "begun_at"))
 
 
 def started(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
-    """Return the last attempt that has started, for each of these jobs that has one."""
+    """Return the number of the last started attempt by job id. Omits jobs that have never started."""
     return marked(STARTED, job_ids, using=using)
 
 
 def marked(name: str, job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
-    """Return the attempt in a mark, for each of these jobs that has it."""
+    """Return the attempt number in the mark called ``name``, by job id. Omits jobs without that mark."""
     found = Mark.objects.using(using).filter(job_id__in=job_ids, name=name)
     return dict(found.values_list("job_id", "attempt"))

@@ -1,4 +1,4 @@
-"""Heartbeat: renew leases through the fence, learn of cancels, and say that the worker lives."""
+"""The heartbeat's writes: renews leases through the fence, reads cancels, and updates the worker's row."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -24,11 +24,11 @@ def renew(
     causes: Mapping[AttemptKey, str] | None = None,
     now: datetime | None = None,
 ) -> dict[AttemptKey, Renewal]:
-    """Extend the live leases among these attempts, and return what was learnt of each.
+    """Extend the unexpired leases among these attempts, and return the result for each attempt.
 
-    ``held`` maps each attempt to its handler's start, or None. A lease is extended by the job's own lease
-    from now, or else by ``lease`` seconds. ``progress`` has JSON text to write for some of them, and
-    ``causes`` a new cause.
+    ``held`` maps each attempt to its handler's start time, or to None. A lease is extended from now by the
+    job's own lease duration, or by ``lease`` seconds if the job has none. ``progress`` and ``causes`` hold
+    new progress (a JSON string) and new causes for some of the attempts.
     """
     if not held:
         return {}
@@ -64,7 +64,7 @@ def announce(
     using: str,
     now: datetime | None = None,
 ) -> None:
-    """Write the worker's own row, which says that it lives and what it serves."""
+    """Insert or update the worker's row, which shows that the worker is alive and what it serves."""
     away_since = None if link_away_for is None else clock.after(clock.read(using, now), -link_away_for)
     flags = {key: True for key, is_set in ((STRICT_KEY, strict), (POOLED_KEY, pooled)) if is_set}
     values: dict[str, Any] = {
@@ -91,7 +91,7 @@ def withdraw(name: str, *, using: str) -> None:
 def announce_consumer(
     name: str, *, queues: Sequence[str], busy_for: float | None, unacked: int, using: str
 ) -> None:
-    """Write a consumer's row, which says that it lives and what it is subscribed to."""
+    """Insert or update a consumer's row, which shows that it is alive and which queues it consumes."""
     at = clock.read(using)
     busy_since = None if busy_for is None else clock.after(at, -busy_for)
     values = {"seen_at": at, "queues": list(queues), "busy_since": busy_since, "unacked": unacked}
@@ -106,7 +106,7 @@ def withdraw_consumer(name: str, *, using: str) -> None:
 def is_one_database(using: str, other: str, *, name: str) -> bool:
     """Check whether two aliases are one database, by writing through one and reading through the other.
 
-    ``name``: that of a worker which nobody else has. Its row is there for a moment only.
+    ``name`` must be an unused worker name. A worker row with that name is inserted and deleted again.
     """
     announce(
         name=name,

@@ -1,7 +1,7 @@
-"""Marks: what earlier attempts of a job have begun or done, by ``once()`` or as a step.
+"""Marks record the steps and the ``once()`` effects that a job's attempts have begun or finished.
 
-Each is written by one statement, which locks the job's row and asks the fence. So it needs no transaction, in
-which a frozen worker would keep that row locked.
+A mark is written by a single statement, which locks the job's row and checks the fence. This avoids a
+transaction, in which a frozen worker would keep the row locked.
 """
 
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ _INSTANT = InstantField()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Marked:
-    """The state of a mark before this attempt. ``first``: there was no mark."""
+    """The state of a mark before this attempt. ``first`` is True if the mark didn't exist."""
 
     first: bool
     done: bool = False
@@ -36,7 +36,7 @@ def begin(
     """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
     if put(key, name, overwrite=False, worker=worker, using=using, now=now):
         return Marked(first=True)
-    # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
+    # Not ``first()``: it adds ORDER BY, which would scan all marks on a connection that disables sorts.
     mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
     if mark is None or not fence.still_held([key], worker, using=using, now=now):
         return None
@@ -56,8 +56,9 @@ def put(
 ) -> bool:
     """Write a mark, and return whether the fence let it through.
 
-    ``given`` may have ``done``, and the mark's columns: ``result`` as JSON text. The others stay as they are.
-    A mark that is done stays as it is. Without ``overwrite`` so does any other, and then this returns False.
+    ``given`` may contain ``done`` and any of the mark's columns, with ``result`` as a JSON string. Other
+    columns keep their values. A mark that is done is never changed. Without ``overwrite``, no existing mark
+    is changed, and the function returns False if the mark exists.
     """
     connection = connections[using]
     if clock.is_virtual() or connection.vendor == "sqlite":
@@ -80,7 +81,8 @@ def _put_sql(
 ) -> str:
     marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
     cast = "::timestamptz" if vendor == "postgresql" else ""
-    instant = f"%(now)s{cast}" if not is_real else "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
+    database_time = "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
+    instant = database_time if is_real else f"%(now)s{cast}"
     begun_at = f"COALESCE(%(begun_at)s{cast}, {instant})" if "begun_at" in given else instant
     changing = {
         each: f"%({each})s{cast * (each == 'until')}" for each in given if each not in ("begun_at", "done")

@@ -1,7 +1,8 @@
 """Atomic completion (G7): a handler's own writes and its fenced success in one transaction.
 
-The one case in which effects happen exactly once: the fenced UPDATE is the last statement before COMMIT, so
-either both are there or neither is. A worker whose lease is lost commits nothing, the handler's writes too.
+This is the only case in which effects happen exactly once. The fenced UPDATE is the last statement before
+COMMIT, so the writes and the success commit together or not at all. A worker that has lost its lease commits
+nothing, not even the handler's writes.
 """
 
 import threading
@@ -33,14 +34,14 @@ from django_backwave.store.database.open_transactions import begin_with
 from django_backwave.store.database.transactions import committing, when_committed
 from django_backwave.store.settle.settle import complete
 
-#: Seconds between two calls of ``waits`` while an atomic job waits for its turn on SQLite.
+#: The interval between calls of the ``waits`` callback while an atomic job waits for its turn on SQLite.
 ASK_EVERY = 0.1
 
-#: The longest pause between two atomic jobs, in seconds: a little more than SQLite ever sleeps between two
+#: The longest pause between two atomic jobs. It is slightly longer than SQLite's longest sleep between two
 #: tries for its write lock.
 GAP = 0.12
 
-#: Bounds the wait of a step's mark for the job's row, and for how long a worker that freezes keeps that row.
+#: Limits how long a step's mark waits for the job's row, and how long a frozen worker keeps that row locked.
 LAST_BOUNDS = (
     "SELECT set_config('lock_timeout', '10s', true), "
     "set_config('idle_in_transaction_session_timeout', '10s', true)"
@@ -48,11 +49,11 @@ LAST_BOUNDS = (
 
 
 class _Turn:
-    """SQLite has one writer at a time, and atomic jobs of a process take turns here.
+    """Makes the atomic jobs of a process run one at a time, because SQLite allows only one writer.
 
-    Waiting at BEGIN would end in "database is locked". After each job, the database stays free for as long as
-    that job held it, up to ``GAP``. Heartbeats and web requests only poll for the lock, and would otherwise
-    never find it free.
+    Waiting at BEGIN instead would end in "database is locked". After each job, the database is left unlocked
+    for as long as that job held it, up to ``MAX_GAP_SECONDS``. Heartbeats and web requests only poll for
+    SQLite's lock, and would never get it without this pause.
     """
 
     def __init__(self) -> None:
@@ -64,7 +65,7 @@ class _Turn:
         while not self._lock.acquire(timeout=ASK_EVERY):
             waits()
         try:
-            # At most GAP: a test may have frozen the clock at a time far ahead.
+            # Cap the sleep, because a test may have frozen the clock at a time far in the future.
             time.sleep(min(GAP, max(0.0, self._free_until - clock.monotonic())))
             begun = clock.monotonic()
             try:
@@ -80,17 +81,17 @@ _turns: dict[str, _Turn] = {}
 
 
 def _turn(using: str) -> _Turn:
-    """Return the alias's ``_Turn``. Two threads that ask at once get the same one."""
+    """Return the writer lock of an alias. Concurrent callers get the same instance."""
     return _turns.setdefault(using, _Turn())
 
 
 def turn(using: str, waits: Callable[[], object]) -> AbstractContextManager[None]:
-    """Take this process's turn on SQLite for an atomic job whose transaction is in a runner."""
+    """On SQLite, hold this process's writer lock for an atomic job whose transaction is in a runner."""
     return _turn(using).taken(waits) if connections[using].vendor == "sqlite" else nullcontext()
 
 
 class LeaseGone(Exception):
-    """The fence refused: everything in the transaction is rolled back."""
+    """The fence refused the write, so the whole transaction is rolled back."""
 
 
 class DatabaseBusy(Exception):
@@ -103,7 +104,7 @@ def cause_of(error: BaseException) -> BaseException:
 
 
 class CompletionState:
-    """How far an atomic completion has come. ``written``: the fenced UPDATE matched, so COMMIT may land."""
+    """The progress of an atomic job. ``written`` means the fenced UPDATE matched, so COMMIT may succeed."""
 
     def __init__(self) -> None:
         self.written = False
@@ -122,13 +123,13 @@ def completing(
 ) -> Iterator[None]:
     """Run a block and the success of its job in one transaction, outermost and READ COMMITTED.
 
-    ``report`` is called at the end of the block. ``waits`` is called now and then while other atomic jobs
-    have their turn, and can end the wait by raising.
+    ``report`` is called at the end of the block. ``waits`` is called periodically while other atomic jobs
+    hold SQLite's writer lock, and can abort the wait by raising.
 
-    Raises DatabaseBusy if the transaction cannot begin, or somebody else keeps the job's row locked;
-    LeaseGone if the fence refuses; NotAtomic if the block has closed or broken the transaction. Whatever the
-    block raises rolls back, too. After any exception with ``completion.written`` set, only the job's history
-    says whether COMMIT has landed.
+    Raises DatabaseBusy if the transaction can't begin, or if the job's row stays locked. Raises LeaseGone if
+    the fence refuses, and NotAtomic if the block has closed or broken the transaction. Any exception from the
+    block also causes a rollback. After an exception with ``completion.written`` set, only the job's history
+    shows whether COMMIT succeeded.
     """
     with _busy_at_commit(completion), handlers_transaction(using, waits, of=job.key):
         if not _may_begin(job, worker, using, now):
@@ -151,7 +152,8 @@ def stepping(
 ) -> Iterator[None]:
     """Run a block and ``write``, the fenced write of its step's mark, in one transaction (G19).
 
-    It raises as ``completing`` does. ``write`` gets the instant by which to judge the lease, or None for now.
+    Raises the same errors as ``atomic_job_transaction``. ``write`` receives the time against which to check
+    the lease, or None for the current time.
     """
     with handlers_transaction(using, waits, of=job.key):
         # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
@@ -162,7 +164,7 @@ def stepping(
             yield
         if is_postgres(using):
             with connections[using].cursor() as cursor:
-                # A constraint that fails here is the step's failure.
+                # Check deferred constraints now, so that a violation counts as the step's failure.
                 cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
         bound(using)
         with _busy_if_locked():
@@ -171,14 +173,14 @@ def stepping(
 
 
 def bound(using: str) -> None:
-    """Call this before a handler's transaction locks its job's row, so that a frozen worker lets go of it."""
+    """Set timeouts, so that a frozen worker releases its job's row. Call this before locking that row."""
     if is_postgres(using):
         with connections[using].cursor() as cursor:
             cursor.execute(LAST_BOUNDS)
 
 
 def lock_job(job_id: UUID, *, using: str) -> None:
-    """Make a cancel wait for the end of a handler's transaction, if one is open. Raises DatabaseBusy."""
+    """Inside a handler's transaction, lock the job's row so that a cancel waits. Raises DatabaseBusy."""
     if connections[using].in_atomic_block:
         bound(using)
         with _busy_if_locked():
@@ -191,21 +193,21 @@ def handlers_transaction(
 ) -> Iterator[None]:
     """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin.
 
-    ``of``: the attempt whose name it gets, if any.
+    ``of`` is the attempt after which the transaction is named (see ``attempt_sessions.py``), if any.
     """
-    with ExitStack() as own_turn:
-        own_turn.enter_context(_own_turn(using, waits))
+    with ExitStack() as writer_lock:
+        writer_lock.enter_context(_own_turn(using, waits))
         with _begun(using, of):
-            # An ``on_commit`` function that takes long must not hold up the other atomic jobs.
-            when_committed(connections[using], own_turn.close)
+            # Release the lock at COMMIT, so that a slow ``on_commit`` callback can't delay other atomic jobs.
+            when_committed(connections[using], writer_lock.close)
             yield
 
 
 @contextmanager
 def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
-    """Raise DatabaseBusy if COMMIT is refused through no fault of the job's.
+    """Raise DatabaseBusy if COMMIT is refused for a reason that is not the job's fault.
 
-    SQLite's readers hold a lock, the NOTIFY queue is full, or another node of a cluster has written first.
+    The reasons: SQLite readers hold a lock, the NOTIFY queue is full, or another cluster node wrote first.
     """
     try:
         yield
@@ -242,7 +244,7 @@ def _begun(using: str, of: AttemptKey | None) -> Iterator[None]:
         with _busy_if_unreachable():
             stack.enter_context(committing(using, durable=True))
         if is_postgres(using):
-            # In a stricter level the job's own heartbeat would make its completion fail, always.
+            # At a stricter isolation level, the job's own heartbeat would always make its completion fail.
             first = "" if of is None else attempt_sessions.naming(of)
             with _busy_if_unreachable():
                 if not begin_with(connection, first, level="READ COMMITTED"):
@@ -252,7 +254,7 @@ def _begun(using: str, of: AttemptKey | None) -> Iterator[None]:
 
 @contextmanager
 def _busy_if_unreachable() -> Iterator[None]:
-    """Raise DatabaseBusy for a database error before the handler has run, so that no failure counts."""
+    """Turn a connection error before the handler's start into DatabaseBusy, which counts as no failure."""
     try:
         yield
     except Error as error:
@@ -262,13 +264,13 @@ def _busy_if_unreachable() -> Iterator[None]:
 
 
 def _read_committed(using: str) -> None:
-    """Set the level. This also finds a dead connection before the handler runs."""
+    """Set the isolation level. This also detects a dead connection before the handler runs."""
     with connections[using].cursor() as cursor:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
 
 def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
-    """On SQLite, check the fence first: the transaction blocks the heartbeat, and the lease may end."""
+    """On SQLite, check the fence up front. The transaction blocks heartbeats, so the lease may expire."""
     if connections[using].vendor != "sqlite":
         return True
     return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
@@ -276,7 +278,7 @@ def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> b
 
 @contextmanager
 def kept_open(using: str) -> Iterator[None]:
-    """Surround a handler. Raises NotAtomic if its writes would not commit with the open transaction."""
+    """Wrap a handler, and raise NotAtomic if its writes would not commit with the open transaction."""
     connection: Any = connections[using]
     depth = len(connection.savepoint_ids)
     closed = (
@@ -285,8 +287,8 @@ def kept_open(using: str) -> Iterator[None]:
     )
     try:
         yield
-    except (Error, connection.Database.Error) as error:  # mysqlclient's own comes from closing a cursor
-        if connection.closed_in_transaction:  # its next query would look like an outage
+    except (Error, connection.Database.Error) as error:  # closing a cursor raises mysqlclient's own error
+        if connection.closed_in_transaction:  # otherwise the handler's failed query would look like an outage
             raise NotAtomic(closed) from error
         raise
     else:

@@ -1,10 +1,10 @@
-"""Settle: write the outcomes of attempts, each through the fence, a batch in one transaction (G5).
+"""Settle: write the outcomes of attempts through the fence, one transaction per batch (G5).
 
 The job's new state, its attempt row and its output commit together with the fenced UPDATE or not at all.
 The fence lets a write through only while this worker's attempt holds the job's unexpired lease.
 
-A worker sends a ``Report`` for each attempt that has ended. It becomes a ``Settlement``, the values to write,
-and is answered with a ``Verdict``, which says whether they were written.
+A worker sends a ``Report`` for each attempt that has ended. The report becomes a ``Settlement``, which holds
+the values to write. The worker gets back a ``Verdict``, which says whether they were written.
 """
 
 from collections.abc import Mapping, Sequence
@@ -53,8 +53,8 @@ def settle(
     progress that no heartbeat has written, are written with its outcome. If the database refuses the data of
     one outcome, that attempt is recorded as failed with that cause, and the others are still written.
 
-    Two verdicts leave the job as it is. LOCKED: somebody else has locked the row, so the driver sends the
-    report again, with ``passed_over``. STALE: the attempt has lost its lease, so the report is dropped.
+    Two verdicts leave the job unchanged. LOCKED: another transaction has locked the row, so the driver sends
+    the report again, with ``passed_over``. STALE: the attempt has lost its lease, so the report is dropped.
 
     ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
@@ -71,8 +71,8 @@ def settle(
     verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
     _wake_others(settlements, verdicts, using=using)
     verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
-    # A write without follow-up skips a job that has got its first child since the claim, which looks like a
-    # locked row. So try those again. ``passed_over`` asks for follow-up, and so also ends this recursion.
+    # A write without follow-up skips a job that gained its first child after the claim, and that looks like a
+    # locked row. So retry the LOCKED reports. ``passed_over`` forces follow-up, which ends this recursion.
     again = [
         each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
     ]
@@ -92,11 +92,11 @@ def settle_and_claim(
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
 
-    Only PostgreSQL has that statement. It can't resolve a commit in doubt, unblock children or enqueue
-    reactions, so a batch that may need one of those takes two calls. A job that has got its first child since
-    the claim is LOCKED here, and is written when the driver sends its report again.
+    Only PostgreSQL has that statement. The statement can't resolve an uncertain commit, unblock children or
+    enqueue reactions, so a batch that may need any of that takes two calls. A job that gained its first child
+    after the claim gets the verdict LOCKED here, and is written when the driver resends its report.
 
-    If this raises, both may have been applied, or neither, or the settle alone.
+    If this raises, the database may have applied both parts, neither, or only the settle.
     """
     in_one_statement = engine(using).settle_and_claim
     in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
@@ -111,7 +111,7 @@ def settle_and_claim(
         except Exception as error:
             if not refuses_data(error):
                 raise
-            # Nothing was written. Go on to the two calls, where ``settle`` finds the outcome at fault.
+            # Nothing was written. Fall back to two calls, in which ``settle`` isolates the rejected outcome.
         else:
             _wake_others(settlements, verdicts, using=using)
             verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
@@ -123,14 +123,14 @@ def settle_and_claim(
 def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
     """Write an atomic job's success in the caller's open transaction.
 
-    Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
-    nothing was written, and the caller must roll back. On SQLite the caller must have checked the fence at
-    the start of the transaction, because the lease's end is not checked here.
+    Waits if the job's row is locked. Returns whether the write passed the fence. If it didn't, nothing was
+    written, and the caller must roll back. On SQLite the caller must have checked the fence at the start of
+    the transaction, because the lease's expiry is not checked here.
     """
     settlement = settlement_of(report, unroutable_grace=0.0)
     completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
     if completion is CompletionResult.HAS_CHILDREN:
-        with by_primary_key(using):  # or MySQL may choose an index that locks other jobs
+        with by_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
     if report.job.sequence and completion is not CompletionResult.STALE:
         with by_primary_key(using):
@@ -141,13 +141,13 @@ def complete(report: Report, *, worker: str, using: str, now: datetime | None = 
 def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
     """Update the gates of jobs that ran under a limit. A gate is the row that decides when such jobs start.
 
-    A handler that raised ``SlowDown`` (a snooze that ``closes``) keeps its gate closed for some seconds. That
-    must precede the outcome, or the next job would start at once and call the same overloaded service. An
-    unroutable job never reached a handler, nor did one that is released unstarted, so the rate limit gets
-    its start back.
+    A handler that raised ``SlowDown`` (a snooze with ``closes``) closes its gate for some seconds. The gate
+    must close before the outcome is written, or the next job would immediately call the same overloaded
+    service. A job that never reached its handler (unroutable, or released before its start) is refunded to
+    its rate limit.
 
-    These writes are not fenced, since they are true of a stale attempt too. If a report is sent again, its
-    start is not given back twice, and its gate's seconds count anew.
+    These writes are not fenced, because they are also correct for a stale attempt. If a report is resent, the
+    refund is not repeated, but the gate's closed period starts again.
     """
     slowed = (
         (each.job.gate, each.outcome.seconds)
@@ -166,10 +166,13 @@ def _is_unrun(report: Report) -> bool:
 def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
     """Whether more than the outcomes may have to be written in the same transaction.
 
-    A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
-    at the claim. ``passed_over`` is set if an earlier write skipped its row, perhaps because it has got one
-    since. And a job that is given up (dead-lettered or quarantined) may have a reaction: a job to enqueue.
-    One that begins to wait for an event may have to be woken at once. One in a sequence frees the next.
+    That is the case if any of the jobs:
+
+    - had children (jobs enqueued with ``after=``) at the claim, which ``latching`` shows
+    - was ``passed_over`` by an earlier write, perhaps because it has gained a child since the claim
+    - is dead-lettered or quarantined, and so may have a reaction to enqueue
+    - begins to wait for an event, which may already have arrived
+    - is in a sequence, whose next job must be freed
     """
     return any(
         each.report.job.latching
@@ -186,15 +189,15 @@ def _write(
 ) -> dict[AttemptKey, Verdict]:
     """Write the outcomes and their follow-up, and return verdicts for the written ones only.
 
-    Most batches need no follow-up, and so no outer transaction. The engine then skips every job that is a
-    parent, whose children would stay blocked. ``with_parents`` makes it write those jobs too.
+    Most batches need no follow-up, and so no outer transaction. The engine then skips jobs with children,
+    because the children would stay blocked. ``with_parents`` makes the engine write those jobs too.
     """
     if not _may_need_follow_up(settlements):
         return engine(using).settle(settlements, worker=worker, using=using, now=now)
     with writing(using):
         verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
         written = [each for each in settlements if each.key in verdicts]
-        # This leaves alone the jobs that have no children, or that are to run again.
+        # This ignores jobs that have no children, and jobs that will run again.
         unblock_children(
             [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
             succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
@@ -214,20 +217,20 @@ def _wake_others(
     settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
 ) -> None:
     """Notify idle workers of jobs that are READY again because this worker stops, or had no slot for them."""
-    back = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
-    notify.wake({s.report.job.queue for s in back}, using=using)
+    released = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
+    notify.wake({s.report.job.queue for s in released}, using=using)
 
 
 def _in_lock_order(reports: Sequence[Report]) -> list[Report]:
-    """Sort reports by job id, the order in which everybody locks jobs, so that nobody deadlocks."""
+    """Sort reports by job id. All code locks jobs in that order, which prevents deadlocks."""
     return sorted(reports, key=attrgetter("job.key"))
 
 
 def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> dict[AttemptKey, Verdict]:
-    """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have landed.
+    """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have succeeded.
 
     The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
-    open. One that was rolled back gets no verdict here, so the caller writes it as a failure.
+    open. An attempt that was rolled back gets no verdict here, so the caller writes it as a failure.
     """
     doubtful = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
     if not doubtful:
@@ -240,7 +243,7 @@ def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> 
 def _write_or_split(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Write a batch. If the database refuses its data, write one by one, and the refused ones as failures."""
+    """Write a batch. If its data is rejected, write one by one, and record rejected outcomes as failures."""
     try:
         return _write(settlements, worker=worker, using=using, now=now)
     except Exception as error:
@@ -259,10 +262,10 @@ def _write_or_split(
 def _write_failure(
     settlement: Settlement, *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Write the failure that replaces a refused outcome. If that is refused too, write the job's row alone.
+    """Write the failure that replaces a rejected outcome. If that is rejected too, write only the job's row.
 
-    That happens if somebody has inserted an attempt row with this number by hand, which must not keep the
-    job RUNNING forever.
+    That happens if someone has manually inserted an attempt row with the same number. Such a row must not
+    keep the job RUNNING forever.
     """
     try:
         return _write([settlement], worker=worker, using=using, now=now)
@@ -304,10 +307,10 @@ def _with_unwritten(
 def _judge_unwritten(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Find out why these were not written: LOCKED if the attempt still holds its lease, otherwise STALE.
+    """Return LOCKED for each unwritten settlement whose attempt still holds its lease, and otherwise STALE.
 
-    A report that was ``sent_before`` may only look stale, because an earlier write ended the lease and its
-    reply was lost. The job's history decides that.
+    A report with ``sent_before`` may only appear stale, because an earlier write ended the lease and its
+    reply was lost. For such a report, the job's history decides.
     """
     held = fence.still_held([s.key for s in settlements], worker, using=using, now=now)
     verdicts = {s.key: Verdict.LOCKED if s.key in held else Verdict.STALE for s in settlements}
@@ -320,10 +323,10 @@ def _judge_unwritten(
 def _judge_by_history(
     keys: list[AttemptKey], *, if_succeeded: Verdict, worker: str, using: str
 ) -> dict[AttemptKey, Verdict]:
-    """Return verdicts by the attempt rows that earlier writes left in the history.
+    """Derive verdicts from the attempt rows that earlier writes have left in the history.
 
-    An attempt without a row is STALE, or LOCKED if somebody has locked its job: that may be the earlier
-    write, still committing. So the jobs are locked before the attempt rows are read.
+    An attempt without a row is STALE. It is LOCKED if another transaction has locked its job, because that
+    may be the earlier write, still committing. So the jobs are locked before the attempt rows are read.
     """
     verdict_of = {
         AttemptOutcome.SUCCEEDED.value: if_succeeded,
@@ -332,13 +335,13 @@ def _judge_by_history(
     job_ids = [key.job_id for key in keys]
     with writing(using):
         jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
-        free = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
-        locked_by_others = set(jobs.values_list("pk", flat=True)) - free
+        locked_here = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
+        locked_by_others = set(jobs.values_list("pk", flat=True)) - locked_here
         rows = (
             Attempt.objects.using(using)
             .filter(job_id__in=job_ids, worker=worker)
             .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
-            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)  # and that one too
+            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)  # also from a sweep
             .values_list("job_id", "number", "outcome")
         )
         recorded = {

@@ -22,10 +22,10 @@ from django_backwave.store.enqueue.unique.key_locks import (
 def hold(
     job_ids: Iterable[UUID], *, among: Collection[int] = TERMINAL, using: str, now: datetime | None = None
 ) -> set[UUID]:
-    """Lock the keys of jobs, and return those jobs of them that must not be sent back.
+    """Lock the keys of these jobs, and return the jobs that must not be requeued.
 
-    It must not run while another generation of its key is unfinished; of several that are in the states
-    ``among`` only the newest may. For the caller's transaction, before it locks the jobs.
+    A job must not run while another generation of its key is unfinished. If several jobs of one key are in
+    the states ``among``, only the newest may run. Call this in a transaction, before locking the jobs.
     """
     keyed = _keyed(job_ids, using)
     if not keyed:
@@ -44,13 +44,13 @@ def hold(
     for job in keyed:
         if job.key_id in busy:
             refused.add(job.pk)
-        elif job.state in among or job.state in UNFINISHED:  # it may have ended since that was read
+        elif job.state in among or job.state in UNFINISHED:  # the job may have ended since its state was read
             busy.add(job.key_id)
     return refused
 
 
 def ids_of(job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState), using: str) -> set[UUID]:
-    """Return the ids of the keys of those jobs that are in these states."""
+    """Return the key ids of the given jobs that are in one of the states ``among``."""
     jobs = Job.objects.using(using).filter(state__in=among, key__isnull=False).values_list("queue", "key")
     found = (row for batch in batched(job_ids, 5 * key_rows.BATCH) for row in jobs.filter(pk__in=batch))
     return {Key.id_of(queue, key or "") for queue, key in found}
@@ -59,7 +59,7 @@ def ids_of(job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState),
 def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
     """Lock the keys of jobs that wait to run. Call this before you lock the jobs.
 
-    An enqueue locks both, the key first, and the caller's transaction may go on to enqueue that very work.
+    An enqueue locks the key before the job, and the caller's transaction may go on to enqueue the same key.
     """
     ids = ids_of(job_ids, among=PENDING, using=using)
     for batch in batched(sorted(ids, key=lambda key_id: rank(key_id, using)), key_rows.BATCH):
@@ -68,9 +68,9 @@ def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
 
 
 def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
-    """Note on keys how jobs ended that are about to be deleted; return those that are to stay for now.
+    """Record the final states of jobs on their keys before a prune. Return the jobs to keep for now.
 
-    It waits for nobody: a key that an enqueue holds keeps its job until the next time.
+    Never blocks. If an enqueue has locked a job's key, the job is kept until the next prune.
     """
     jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False)
     keyed = {

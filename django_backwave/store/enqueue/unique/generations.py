@@ -28,15 +28,17 @@ from django_backwave.store.database.locking import NOBODY, Moved, skip_locked, u
 #: Keys or jobs per statement.
 BATCH = 400
 
-#: Seconds between two looks at a job that somebody else has locked, where no wait for it is possible.
+#: The sleeps between tries to lock a job on MySQL, where a blocking wait would keep unwanted locks.
 PAUSES = tuple(0.002 * 2**n for n in range(10))
 
 
 class Generation(NamedTuple):
-    """A generation. ``new``: its place among the jobs that this batch adds, if it is of them.
+    """One run of a key's work.
 
-    ``late``: it waits, and has expired: no claim will ever run it. ``job``: its row, if all of that was read.
-    Work that an operator has done by hand has the ``state`` SUCCEEDED.
+    ``new_index``: the job's index among this batch's new jobs, or None if the job is already stored.
+    ``is_expired``: the job is pending but past its expiry, so no claim will run it.
+    ``job``: the job's row, if the whole row was read.
+    ``state`` is also SUCCEEDED for work that an operator has marked as done.
     """
 
     job_id: UUID
@@ -53,7 +55,7 @@ class Generation(NamedTuple):
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
-        """Return the generation in a row. ``started``: whether any attempt has started."""
+        """Build the generation from a job's row. ``started`` says whether any attempt has started."""
         state, standing = state_of_work(job), Standing.STARTED
         if state in TERMINAL:
             standing = Standing.SETTLED
@@ -76,13 +78,13 @@ class Generation(NamedTuple):
 
 
 def state_of_work(job: Job) -> JobState:
-    """Return a job's state as its key counts it: work that was done by hand has succeeded."""
+    """Return a job's state for the purposes of its key: a job that is marked as done counts as SUCCEEDED."""
     is_done = job.state == JobState.CANCELLED and job.cause.startswith(DONE_CAUSE)
     return JobState.SUCCEEDED if is_done else JobState(job.state)
 
 
 def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:
-    """Return the condition that a row is of one of these queues and keys."""
+    """Return a filter that matches any of these (queue, key) pairs."""
     keys: defaultdict[str, list[str]] = defaultdict(list)
     for queue, key in pairs:
         keys[queue].append(key)
@@ -93,22 +95,22 @@ def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:
 
 
 def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Generation]]:
-    """Return the unfinished generations of keys and the last one, newest first, by the key's id.
+    """Return each key's unfinished generations and its last generation, newest first, by key id.
 
-    One whose job has been pruned is left out.
+    A generation whose job has been pruned is omitted.
     """
     if not rows:
         return {}
     if len(rows) == 1 and (only := _only_generation(rows[0], at, using)):
         return {rows[0].pk: [only]}
-    # An attempt that outlived its worker may have started without a heartbeat recording that.
+    # If its worker has died, an attempt may have started before any heartbeat could record the start.
     begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
     found: defaultdict[tuple[str, str | None], dict[UUID, Generation]] = defaultdict(dict)
     for batch in batched(rows, BATCH):
         jobs = Job.objects.using(using).annotate(begun_before=begun_before)
         jobs = jobs.defer("payload", "output", "headers", "progress")
-        # Each by an index of its own: together they would read all that is kept of a key.
+        # A UNION lets each query use its own index. An OR would read all stored generations of a key.
         last = jobs.filter(pk__in=[row.job_id for row in batch])
         either = of_keys((row.queue, row.key) for row in batch)
         for job in jobs.filter(either, state__in=UNFINISHED).union(last, all=True):
@@ -121,10 +123,10 @@ def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Gener
 
 
 def _only_generation(row: Key, at: datetime, using: str) -> Generation | None:
-    """Return a key's last generation with its whole job, if that row says all there is to know."""
+    """Fast path: return a key's last generation with its whole job row, or None if more must be read."""
     for job in _last_without_others(row.job_id, row.queue, row.key, using=using):
         started = job.started_at is not None
-        # Of a job that waits again, only its attempts tell whether it has started.
+        # If a job is pending again after a claim, only its attempt rows show whether it has ever started.
         is_known = started or job.attempt == 0 or job.state not in PENDING
         if is_known and (job.queue, job.key) == (row.queue, row.key):
             return Generation.of(job, at, started=started)._replace(job=job)
@@ -134,17 +136,17 @@ def _only_generation(row: Key, at: datetime, using: str) -> Generation | None:
 @compiled.once
 def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(queue=queue, key=key)
-    # Not EXISTS: for a key with many generations PostgreSQL would expect an early match, and walk the table.
+    # Not EXISTS: for a key with many generations, PostgreSQL would expect an early match and scan the table.
     others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id).values(n=Func("pk", function="COUNT"))
     last = Job.objects.using(using).filter(Exact(Subquery(others, IntegerField()), 0), pk=job_id)
     return loading(last.readable().annotate(a_tag=any_tag()))
 
 
 def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
-    """Lock jobs that wait to run; False if one does not any more, and then none that runs is locked.
+    """Lock pending jobs. Returns False if any is no longer pending, and then leaves no running job locked.
 
-    PostgreSQL keeps a row locked that turned out to be RUNNING after a wait for it, until a rollback. Without
-    a ``savepoint`` this raises Moved, and the caller must roll back.
+    If a row turns out to be RUNNING after a wait for its lock, PostgreSQL keeps it locked until a rollback.
+    Without a ``savepoint`` this raises Moved instead, and the caller must roll back.
     """
     return all(_hold_these(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH))
 
@@ -162,7 +164,7 @@ def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
 
 
 def _write_unchanged(job_ids: Sequence[UUID], using: str) -> None:
-    """Make a claim on another node conflict with our transaction: our lock doesn't reach that node.
+    """Make a claim on another cluster node conflict with our transaction. Row locks don't reach other nodes.
 
     An UPDATE that changes nothing is not replicated, so change a column and change it back.
     """
@@ -180,9 +182,9 @@ def _lock_pending(job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]
 
 
 def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
-    """Lock them without waiting: after a wait MySQL keeps the lock, even if the savepoint is rolled back.
+    """Lock jobs by polling with SKIP LOCKED. After a blocking wait, MySQL keeps a lock despite a savepoint.
 
-    Whoever holds the job longer than it takes to ask is no claim, and is waited for anyway.
+    A lock that outlasts the polling doesn't belong to a claim, so this finally does wait for it.
     """
     ids, count = [*job_ids, NOBODY], len(job_ids)
     for pause in PAUSES:

@@ -27,7 +27,7 @@ from django_backwave.store.enqueue.unique.key_rows import (
 def lock_final_keys(
     jobs: Sequence[NewJob], using: str, now: datetime | None
 ) -> tuple[Sequence[NewJob], list[Key], datetime]:
-    """Do what ``_locked_rows`` does, and return the jobs too, with longer keys where needed."""
+    """Lock and disambiguate the jobs' keys. Return the updated jobs, the key rows and the enqueue time."""
     rows, at = _locked_rows(jobs, using, now)
     if moved := key_owners.told_apart(jobs, rows, at, using):
         jobs, rows = moved, _locked_rows(moved, using, at)[0]
@@ -39,7 +39,7 @@ def lock_final_keys(
 def _locked_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> tuple[list[Key], datetime]:
     """Insert or lock the row of each key; return the rows, and the time of this enqueue.
 
-    A row made now carries the first job that asked for it.
+    A newly inserted row points to the first job in the batch that has its key.
     """
     firsts: dict[UUID, NewJob] = {}
     for job in jobs:
@@ -62,23 +62,23 @@ def _locked_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> tu
             for ids in batched(firsts, key_rows.BATCH)
             for row in Key.objects.using(using).filter(pk__in=ids)
         ]
-    for row in rows:  # the id decides, whatever somebody has written into the texts
+    for row in rows:  # trust the id, even if someone has edited the queue or key columns
         row.queue, row.key = firsts[row.pk].queue, intent_of(firsts[row.pk]).key
     return rows, at
 
 
 @compiled.once
 def _lock_one(values: dict[str, Any], *, using: str) -> Statement:
-    """Do what ``lock`` does with one row, and return the row that is there."""
+    """Insert or lock one key row, and return the stored row."""
     names = [field.name for field in Key._meta.concrete_fields]
     return inserting([Key(**values)], or_update=["used_at"], returning=names, using=using)
 
 
 def lock(rows: Iterable[Key], using: str) -> None:
-    """Insert rows in the order of their ids; where there is one already, lock it and say that it was used.
+    """Insert key rows in lock order. If a row already exists, lock it and update its ``used_at``.
 
-    A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
-    other unique index MySQL would lock a gap, and block other keys.
+    A concurrent insert of the same key makes this wait instead of fail. Only the primary key is unique: with
+    any other unique index, MySQL would take a gap lock and block other keys.
     """
     rows = sorted(rows, key=lambda row: rank(row.pk, using))
     upsert(Key, rows, ["used_at"], using=using)
@@ -86,10 +86,10 @@ def lock(rows: Iterable[Key], using: str) -> None:
 
 
 def rank(key_id: UUID, using: str) -> bytes:
-    """Return what ids of keys are sorted by, so that all are locked in the order of the database's index."""
+    """Return a sort key for a key's id, so that keys are locked in the order of the database's index."""
     raw, connection = key_id.bytes, connections[using]
     if connection.vendor == "mysql" and connection.features.has_native_uuid_field:
-        return raw[10:] + raw[8:10] + raw[6:8] + raw[4:6] + raw[:4]  # MariaDB begins at the end
+        return raw[10:] + raw[8:10] + raw[6:8] + raw[4:6] + raw[:4]  # MariaDB sorts by the last group first
     return raw
 
 
@@ -101,13 +101,13 @@ def held_by_others(jobs: Iterable[NewJob], *, using: str) -> set[UUID]:
 
 
 def may_pass_on(job_id: UUID, queue: str, key: str, *, using: str) -> bool:
-    """Lock a key without waiting, and return whether that has worked and this job is its newest."""
+    """Try to lock a key without waiting. Return True if that worked and this job is the key's newest."""
     free, _ = lock_skipping_locked({Key.id_of(queue, key)}, using)
     return any(row.job_id == job_id for row in free.values())
 
 
 def lock_skipping_locked(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUID]]:
-    """Lock the keys that nobody holds; return their rows, and the ids of the other keys that exist."""
+    """Lock the keys that are not locked yet. Return their rows by id, and the ids of the skipped keys."""
     free: dict[UUID, Key] = {}
     held: set[UUID] = set()
     for batch in batched(sorted(key_ids), key_rows.BATCH):

@@ -1,16 +1,17 @@
-"""Gives rows of different models or databases keys of their own, although their primary keys are equal.
+"""Gives separate keys to rows that have the same primary key, but belong to different models or databases.
 
-A key's text has only the primary key, as stored keys do. So the key's row remembers which model and database
-its first job meant, the *owner*, and another one gets a longer key: ``bill:7`` and ``bill:7|shop.Company``.
+A key's string contains only the primary key, to match the keys that are already stored. So the key's row
+records the model and database of its first job: the *owner*. Any other owner gets a longer key, such as
+``bill:7|shop.Company`` instead of ``bill:7``. An owner has one comma-separated *part* per row in the key.
 
-That happens in two passes. The first tells models and shards apart. A database that is no shard may be a
-replica, so its rows count as those of "default" there. Version 0.4 gave them longer keys too. Such a *former*
-key is used for as long as it would prevent a job.
+The keys are disambiguated in two passes. The first pass separates models and shards. A database that is not a
+shard may be a replica, so this pass treats its rows as rows of "default". Version 0.4 gave such rows longer
+keys too. One of these *former* keys is still used for as long as it would prevent a new job.
 
-The second pass tells apart the rows that routers write to different databases. It starts from the key of the
-first, which is all that version 0.5 knows, so both versions find each other's keys. A stored owner has the
-model's name in lower case, as in ``shop.order@acme``, if the routers wrote the row to that database. Earlier
-versions read this as the same model, whereas they would misread any added mark.
+The second pass separates rows that routers write to different databases. It starts from the first pass's key,
+which is the only key that version 0.5 knows, so both versions find each other's keys. If the routers wrote a
+row to its database, the stored owner uses the *routed spelling*: the model's name in lower case, as in
+``shop.order@acme``. Earlier versions read that as the same model, but would misread any added character.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -39,48 +40,48 @@ type Claim = tuple[str, str, str | None, str | None]
 
 
 def told_apart(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[NewJob] | None:
-    """Return the jobs with longer keys where a locked key is another model's or shard's, or else None."""
+    """First pass: return the jobs with longer keys where another model or shard owns the key, or None."""
     owners = {(row.queue, row.key): row.owner for row in rows if row.owner}
     if not owners:
         return None
-    intents = {place: job.intent for place, job in enumerate(jobs) if job.intent}
-    claims = [
-        (jobs[place].queue, each.key, each.owner, owners.get((jobs[place].queue, each.key)))
-        for place, each in intents.items()
+    intents = {index: job.intent for index, job in enumerate(jobs) if job.intent}
+    requests = [
+        (jobs[index].queue, each.key, each.owner, owners.get((jobs[index].queue, each.key)))
+        for index, each in intents.items()
     ]
-    return _with_keys(jobs, dict(zip(intents, keys_for(claims, at, using), strict=True)), using)
+    return _with_keys(jobs, dict(zip(intents, keys_for(requests, at, using), strict=True)), using)
 
 
 def routed_apart(jobs: Sequence[NewJob], rows: Sequence[Key], using: str) -> list[NewJob] | None:
-    """Return the jobs with longer keys where a locked key is another routed database's, or else None."""
+    """Second pass: return the jobs with longer keys where another database owns the key, or None."""
     by_text = {(row.queue, row.key): row for row in rows}
     keys = {
-        place: routed_key(by_text[job.queue, intent.key], intent.owner, intent.write_aliases)
-        for place, job in enumerate(jobs)
+        index: routed_key(by_text[job.queue, intent.key], intent.owner, intent.write_aliases)
+        for index, job in enumerate(jobs)
         if (intent := job.intent) and intent.write_aliases
     }
     return _with_keys(jobs, keys, using)
 
 
 def _with_keys(jobs: Sequence[NewJob], keys: dict[int, str], using: str) -> list[NewJob] | None:
-    """Give the jobs at these places their keys; return None if that changes none."""
-    moved, shared = list(jobs), set()
-    for place, key in keys.items():
-        if (intent := jobs[place].intent) and key != intent.key:
-            shared.add(Key.id_of(jobs[place].queue, intent.key))
-            moved[place] = jobs[place]._replace(intent=intent._replace(key=key))
-    # Without the short key, the next enqueue would take that one, and miss the job that has the long one.
-    for ids in batched(shared, BATCH):
+    """Return the jobs with the new ``keys``, which are given by job index. Returns None if no key changes."""
+    updated, short_key_ids = list(jobs), set()
+    for index, key in keys.items():
+        if (intent := jobs[index].intent) and key != intent.key:
+            short_key_ids.add(Key.id_of(jobs[index].queue, intent.key))
+            updated[index] = jobs[index]._replace(intent=intent._replace(key=key))
+    # Keep the short key forever. Otherwise the next enqueue would take it and miss the job with the long key.
+    for ids in batched(short_key_ids, BATCH):
         Key.objects.using(using).filter(pk__in=ids, forget_at__isnull=False).update(forget_at=None)
-    return moved if shared else None
+    return updated if short_key_ids else None
 
 
-def keys_for(claims: Sequence[Claim], at: datetime, using: str) -> list[str]:
-    """Return the key that each claim leads to in the first pass."""
-    usual = [_longer(key, differing(own, stored)) for _, key, own, stored in claims]
+def keys_for(requests: Sequence[Claim], at: datetime, using: str) -> list[str]:
+    """Return the key that each request gets in the first pass."""
+    usual = [_longer(key, differing(own, stored)) for _, key, own, stored in requests]
     former = [
         {Key.id_of(queue, each): each for each in _former_keys(key, own, stored)}
-        for queue, key, own, stored in claims
+        for queue, key, own, stored in requests
     ]
     pairs = list(zip(former, usual, strict=True))
     unfinished = Job.objects.filter(queue=OuterRef("queue"), key=OuterRef("key"), state__in=UNFINISHED)
@@ -93,13 +94,14 @@ def keys_for(claims: Sequence[Claim], at: datetime, using: str) -> list[str]:
 
 
 def _former_keys(key: str, own: str | None, stored: str | None) -> Iterator[str]:
-    """Yield the longer keys that 0.4 gave these rows: as they were read now, and then from another copy."""
+    """Yield the longer keys that version 0.4 may have given these rows, for each of ``_owner_variants``."""
     if own and stored and own != stored:
         others = (_other_parts(each, stored, address_of) for each in _spellings(own))
         yield from (_longer(key, ",".join(parts)) for parts in others if parts)
 
 
 def _spellings(owner: str) -> Iterator[str]:
+    """Yield the owner, and then the owner with each replica swapped for its primary, or the reverse."""
     yield owner
     for alias, given in connections.settings.items():
         if primary := given.get("TEST", {}).get("MIRROR"):
@@ -110,7 +112,7 @@ def _spellings(owner: str) -> Iterator[str]:
 
 
 def possible_keys(key: str, owner: str | None, write_aliases: WriteAliases = ()) -> list[str]:
-    """Return the keys that an enqueue for this owner may have got."""
+    """Return every key that an enqueue for this owner may have received."""
     found = [key]
     for spelling in (*_spellings(owner), ",".join(map(_in_its_shard, owner.split(",")))) if owner else ():
         found += _with_any_of(key, [each for each in spelling.split(",") if each])
@@ -124,13 +126,13 @@ def possible_keys(key: str, owner: str | None, write_aliases: WriteAliases = ())
 
 
 def _with_any_of(key: str, parts: Sequence[str]) -> list[str]:
-    """Return the longer key for each selection of an owner's parts."""
+    """Return the longer key for each non-empty subset of an owner's parts."""
     selections = (some for count in range(len(parts)) for some in combinations(parts, count + 1))
     return [_longer(key, ",".join(some)) for some in selections]
 
 
 def differing(own: str | None, stored: str | None) -> str:
-    """Return those parts of an owner that are known to be other rows than those of the stored one."""
+    """Return the parts of an owner that are known to refer to other rows than the stored owner's parts."""
     if not own or not stored or own == stored:
         return ""
     return ",".join(map(_in_its_shard, _other_parts(own, stored, lambda alias: address_of(_shard_of(alias)))))
@@ -144,7 +146,7 @@ def _other_parts(own: str, stored: str, place_of: Callable[[str], str]) -> list[
 
 
 def _is_other(own: str, stored: str, place_of: Callable[[str], str]) -> bool:
-    # A model or an alias that is gone was renamed, so it may well be the same.
+    # An unknown model or alias has probably been renamed, so assume that the row is the same.
     try:
         if apps.get_model(own.partition("@")[0]) is not apps.get_model(stored.partition("@")[0]):
             return True
@@ -165,7 +167,7 @@ def _shard_of(alias: str) -> str:
 
 
 def routed_key(row: Key, owner: str | None, write_aliases: WriteAliases) -> str:
-    """Return the key that an owner gets in the second pass, if the first has led to this row."""
+    """Return the key that an owner gets in the second pass. ``row`` is the key from the first pass."""
     others = [
         _in(mine, write_alias)
         for mine, write_alias, theirs in _in_other_databases(row.owner, owner, write_aliases)
@@ -175,25 +177,25 @@ def routed_key(row: Key, owner: str | None, write_aliases: WriteAliases) -> str:
 
 
 def owner_to_store(intent: Intent, stored: str | None = None) -> str | None:
-    """Return a key's owner after a new generation. The first one stays, but may gain or lose its mark.
+    """Return the owner to store after a new generation. The first owner stays, but its spelling may change.
 
-    It loses the mark if the generation may be for another database's row. Otherwise a repeat for that row
-    would get a longer key, and so a second job.
+    A part loses its routed spelling if the new generation may be for a row in another database. Otherwise a
+    repeated enqueue for that row would get a longer key, and so create a second job.
     """
-    marked = ",".join(
+    routed = ",".join(
         _marked(part, write_alias)
         for part, write_alias in _with_write_aliases(intent.owner, intent.write_aliases)
     )
     if not stored:
-        return marked or None
-    if intent.write_aliases and stored.lower() == marked.lower():
-        return marked
+        return routed or None
+    if intent.write_aliases and stored.lower() == routed.lower():
+        return routed
     doubtful = {theirs for _, _, theirs in _in_other_databases(stored, intent.owner, intent.write_aliases)}
     return ",".join(_unmarked(part) if part in doubtful else part for part in stored.split(","))
 
 
 def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
-    """Log an enqueue that has led to the existing job ``found``, if that may be for another row."""
+    """Log an enqueue that matched the existing job ``found``, if that job may be for a different row."""
     if job.intent is None:
         return
     for mine, _, theirs in _in_other_databases(row.owner, job.intent.owner, job.intent.write_aliases):
@@ -210,7 +212,7 @@ def log_doubtful_drop(job: NewJob, row: Key, found: UUID) -> None:
 def _in_other_databases(
     stored: str | None, owner: str | None, write_aliases: WriteAliases
 ) -> Iterator[tuple[str, str | None, str]]:
-    """Yield each part, its write alias and the key's part, unless a router or MIRROR makes them one row."""
+    """Yield (part, write alias, stored part) where the databases differ, allowing for routers and MIRROR."""
     if not owner or not stored or owner == stored or owner.count(",") != stored.count(","):
         return
     for (mine, write_alias), theirs in zip(
@@ -219,19 +221,19 @@ def _in_other_databases(
         here, there = {_alias_in(mine)}, _alias_in(theirs)
         if write_alias:
             here.add(write_alias)
-        # An alias that is gone was renamed, so it may well be the same.
+        # An unknown alias has probably been renamed, so assume that the row is the same.
         is_known = mine and theirs and {*here, there} <= connections.settings.keys()
         if is_known and _primary_address(there) not in map(_primary_address, here):
             yield mine, write_alias, theirs
 
 
 def _is_marked(part: str) -> bool:
-    """Whether the routers wrote a stored part's row to its database. Otherwise that may be a replica."""
+    """Whether a stored part has the routed spelling. Without it, the part's database may be a replica."""
     return _unmarked(part) != part
 
 
 def _marked(part: str, write_alias: str | None) -> str:
-    """Return a part with the mark that the routers write its row to that database: a lower-case model."""
+    """Return a part in the routed spelling (lower-case model name) if the routers name a database for it."""
     if not (part and write_alias):
         return part
     app_label, _, model_name = part.partition("@")[0].partition(".")
@@ -239,10 +241,10 @@ def _marked(part: str, write_alias: str | None) -> str:
 
 
 def _unmarked(part: str) -> str:
-    """Return a part with the model's name spelled as its class."""
+    """Return a part with the model's name spelled like its class."""
     try:
         return _in(apps.get_model(part.partition("@")[0])._meta.label, _alias_in(part))
-    except LookupError:  # the model was renamed, so its mark is never read
+    except LookupError:  # the model was renamed, so the part's spelling no longer matters
         return part
 
 
@@ -257,7 +259,7 @@ def _primary_address(alias: str) -> str:
     return address_of(connections[alias].settings_dict["TEST"].get("MIRROR") or alias)
 
 
-# The texts of owners and keys.
+# Parsing and formatting of owners and keys.
 
 
 def _alias_in(part: str) -> str:
@@ -265,7 +267,7 @@ def _alias_in(part: str) -> str:
 
 
 def _in(part: str, alias: str) -> str:
-    """Return a part of an owner with another database."""
+    """Return a part of an owner with its database alias replaced."""
     label = part.partition("@")[0]
     return f"{label}@{alias}" if label and alias != DEFAULT_DB_ALIAS else label
 
@@ -275,6 +277,7 @@ def _in_its_shard(part: str) -> str:
 
 
 def _longer(key: str, owner: str) -> str:
+    """Return ``key|owner``. If that is too long, its end is replaced with a hash."""
     if not owner:
         return key
     text = f"{key}|{owner}"

@@ -24,7 +24,7 @@ BATCH = 400
 
 
 def first_generation_values(key_id: UUID, job: NewJob, at: clock.When) -> dict[str, Any]:
-    """Return the row of a key whose first generation is this job."""
+    """Return the column values of a new key whose first generation is this job."""
     intent = intent_of(job)
     return {
         "id": key_id,
@@ -43,24 +43,26 @@ def first_generation_values(key_id: UUID, job: NewJob, at: clock.When) -> dict[s
 
 
 def occurrence_of(intent: Intent) -> datetime | None:
+    """Return the schedule occurrence behind an enqueue in UTC, or None if no schedule made the enqueue."""
     return intent.occurrence and to_utc(intent.occurrence)
 
 
 def window_end(window: Window | float, start: Any) -> Any:
-    """Return when a key may be forgotten whose last generation began at a ``clock.When``; None: never."""
+    """Return when a key may be forgotten if its last generation began at ``start``. None means never."""
     if window in LASTING:
         return None
     return start if isinstance(window, Window) else start + clock.span(window)
 
 
 def is_just_inserted(row: Key, own: Collection[UUID], at: datetime) -> bool:
-    """Whether this enqueue has inserted a row. ``own``: the ids of its jobs."""
-    # The instant tells it from one that an earlier call with the same ids has left.
+    """Whether this enqueue has inserted the key's row. ``own`` holds the ids of the enqueue's jobs."""
+    # The timestamp distinguishes the row from one that an earlier call with the same job ids has inserted.
     return row.job_id in own and to_utc(row.enqueued_at) == at
 
 
 @compiled.once
 def update_key(key_id: UUID, values: dict[str, Any], *, using: str) -> Statement:
+    """Write these column values to a key's row."""
     return updating(Key.objects.using(using).filter(pk=key_id), **values)
 
 
@@ -81,6 +83,7 @@ MUTABLE_COLUMNS = (
 
 
 def intent_of(job: NewJob) -> Intent:
+    """Return a job's key and key options. Raises ValueError if the job has no key."""
     if job.intent is None:
         raise ValueError(f"job {job.id} has no key, and this function needs one")
     return job.intent

@@ -1,9 +1,9 @@
-"""Enqueue with a key: one job for each piece of logical work, however many ask for it at once.
+"""Enqueue with a key: one job per piece of logical work, however many callers enqueue it concurrently.
 
-Lock keys first, in the order of their ids, then their twins, then jobs. Code that locks jobs first, like the
-pruner, must not wait for a key. An enqueue keeps its locks until the caller commits, so a returned or
-replaced job can't start before it sees the caller's writes. A RUNNING job is never locked here, because its
-worker must renew it.
+Lock order: keys by id, then their legacy rows (``legacy_enum_keys.py``), then jobs. Code that locks jobs
+first, like the pruner, must not wait for a key. An enqueue keeps its locks until the caller commits, so a
+returned or replaced job can't start before the caller's writes are visible. A RUNNING job is never locked
+here, because its worker must be able to renew the lease.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ def enqueue(
 ) -> list[EnqueueResult]:
     """Enqueue jobs with keys, all or none, and return their results in order.
 
-    Joins the caller's transaction, and leaves it usable whatever happens. Raises Refused for the first one
-    that its key does not admit, unless ``skip_refused`` leaves such jobs out. Raises ForeignTransaction
-    before any SQL. ``copies``: they repeat old work, and so overtake nothing that is still in an outbox.
+    Joins the caller's transaction, which stays usable after any error. Raises Refused for the first job that
+    its key refuses, unless ``skip_refused`` is set. Raises ForeignTransaction before any SQL. ``copies``
+    means that the jobs repeat old work, so they don't supersede enqueues that are still in an outbox.
     """
     refuse_foreign_transaction(using)
     asked = jobs
@@ -75,28 +75,32 @@ def enqueue(
                 plan = EnqueuePlan(
                     [copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies
                 )
-                landed = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
-                # One enqueue loses little by beginning again. A batch keeps its keys, or it might never end.
+                results = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
+                # A single enqueue can cheaply restart from the top. A batch uses a savepoint to keep its key
+                # locks, or it might restart forever.
                 if generations.hold(plan.held, using, savepoint=len(jobs) > 1):
-                    break  # else one of them was claimed after it was read
-            _refuse_unlatched(jobs, landed, using)
+                    break  # otherwise a job was claimed after it was read, so plan again
+            _refuse_unlatched(jobs, results, using)
             plan.write(wakes=now is None)
             if twins:
                 write_twins(twins, plan, using)
-            for job, end in zip(jobs, landed, strict=True):
-                if end.admission is not Admission.NEW:
-                    key_owners.log_doubtful_drop(job, plan.row(job.queue, intent_of(job).key), end.job_id)
-            ends = zip(landed, jobs, asked, strict=True)
-            return [end if job is same else end._replace(key=job.key) for end, job, same in ends]
+            for job, result in zip(jobs, results, strict=True):
+                if result.admission is not Admission.NEW:
+                    key_owners.log_doubtful_drop(job, plan.row(job.queue, intent_of(job).key), result.job_id)
+            return [
+                result if job is original else result._replace(key=job.key)
+                for result, job, original in zip(results, jobs, asked, strict=True)
+            ]
 
 
-def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[EnqueueResult], using: str) -> None:
-    """Raise Refused if a key leads to a job that does not wait for the parents that were asked for."""
-    found = {each.job_id for each in landed} - {job.id for job in jobs}
+def _refuse_unlatched(jobs: Sequence[NewJob], results: Sequence[EnqueueResult], using: str) -> None:
+    """Raise Refused if a key leads to an existing job that doesn't wait for the requested parents."""
+    found = {each.job_id for each in results} - {job.id for job in jobs}
     if found and jobs[0].after:
         early = not_waiting_for(jobs[0].after, found, using=using)
-        for number, each in enumerate(landed):
-            # Only a copy from the admin can replace and have parents, whose outputs it was promised.
+        for number, each in enumerate(results):
+            # Only a job copied in the admin can both replace and have parents. It expects their outputs, so
+            # the replaced job must have exactly the same parents.
             lacks = each.admission is Admission.REPLACE and parents_of(each.job_id, using=using) != {
                 parent.id for parent in jobs[0].after
             }

@@ -1,4 +1,4 @@
-"""Keeps the keys that 0.2 stored for ``(str, Enum)`` members in step with today's rows."""
+"""Keeps the key rows that version 0.2 stores for ``(str, Enum)`` members in sync with the current rows."""
 
 from __future__ import annotations
 
@@ -20,18 +20,21 @@ from django_backwave.store.enqueue.unique.key_rows import (
 )
 from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 
-# Twins. If a queue or key is a ``(str, Enum)`` member, 0.2 keeps the key's row under ``Key.former_id_of``.
-# An enqueue with such a member takes over what 0.2 has written there, and leaves a copy for it to find.
+# If a queue or key is a ``(str, Enum)`` member, version 0.2 stores the key's row under ``Key.former_id_of``.
+# This module calls that legacy row the *twin* of the current row. An enqueue with such a member merges what
+# 0.2 has written into the current row, and copies the result back to the twin for 0.2 to find.
 
-#: The ``settled_as`` of a twin that is only a copy; 0.2 clears it with each generation that it begins. It
-#: lets a prune delete the twin, and 0.2 reports a pruned job as cancelled anyway if its key knows no better.
+#: The ``settled_as`` value that marks a twin as a mere copy. Version 0.2 clears it with each new generation.
+#: The value lets a prune delete the twin. It is harmless, because 0.2 reports a pruned job as cancelled
+#: anyway if its key has no final state.
 _COPY = JobState.CANCELLED.value
 
 
 def lock_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[Key]:
-    """Insert or lock the twins of locked keys, bring these ``rows`` up to date, and return the twins.
+    """Insert or lock the twins of the locked keys, merge them into ``rows``, and return the twins.
 
-    Twins come after all keys, because whoever starts from a job's row locks only its key, and may enqueue it.
+    Twins are locked after all keys, because code that starts from a job's row locks only the job's key, and
+    may then enqueue that key.
     """
     with_members = (job for job in jobs if type(job.queue) is not str or type(job.key) is not str)
     firsts = {Key.former_id_of(job.queue, intent_of(job).key): job for job in with_members}
@@ -45,7 +48,8 @@ def lock_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using:
         for batch in batched(ids, key_rows.BATCH)
         for twin in Key.objects.using(using).filter(pk__in=batch)
     )
-    # One with other texts is another key's: that of the text "Queue.MAIL", or of the member's former value.
+    # A row with another queue or key is no twin. It belongs to the literal string "Queue.MAIL", for example,
+    # or to a former value of the member.
     twins = [twin for twin in found if (twin.queue, twin.key) in by_text]
     changed = {}
     for twin in twins:
@@ -58,7 +62,7 @@ def lock_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using:
 
 
 def _take_over(twin: Key, row: Key, *, is_fresh: bool) -> Key:
-    """Give a key's row the later of both generations, and the later of both ends of a window."""
+    """Give a key's row the newer of the two generations, and the later of the two ``forget_at`` times."""
     ends = [each.forget_at for each in ([twin] if is_fresh else [twin, row])]
     if is_fresh or to_utc(twin.enqueued_at) > to_utc(row.enqueued_at):
         _copy(twin, row, settled_as=None)
@@ -67,6 +71,7 @@ def _take_over(twin: Key, row: Key, *, is_fresh: bool) -> Key:
 
 
 def write_twins(twins: Sequence[Key], plan: EnqueuePlan, using: str) -> None:
+    """Copy the planned state of each key to its twin, so that version 0.2 finds it."""
     for twin in twins:
         _copy(plan.row(twin.queue, twin.key), twin, settled_as=_COPY)
     upsert(Key, twins, MUTABLE_COLUMNS, using=using)

@@ -47,9 +47,9 @@ from django_backwave.store.latches import generation_order
 
 @dataclass(slots=True)
 class _Known:
-    """The state of a key during a batch. ``fresh``: it has no generation yet.
+    """The state of a key during a batch. ``fresh`` means that the key has no generation yet.
 
-    ``ended``: how the last generation ended, None if it has not.
+    ``ended`` is the last generation's final state, or None if that generation is unfinished.
     """
 
     row: Key
@@ -60,7 +60,7 @@ class _Known:
 
     @classmethod
     def of(cls, row: Key, found: Sequence[Generation], *, fresh: bool) -> _Known:
-        """Return what a key's row and its generations say."""
+        """Build the state from a key's row and its generations."""
         unfinished = [each for each in found if each.standing is not Standing.SETTLED]
         ends = {each.job_id: each.state for each in found if each.standing is Standing.SETTLED}
         pruned = JobState(row.settled_as) if row.settled_as in TERMINAL else None
@@ -92,27 +92,28 @@ class _Known:
         )
 
     def could_run_later(self) -> list[UUID]:
-        """Return the stored generations that a replacement must wait for, if it is a job of its own."""
+        """Return the stored generations that a replacement must wait for, if it becomes a new job."""
         alive = [each for each in self.unfinished if each.new is None and not each.late]
-        # One that has not started is waited for by the next.
+        # Older generations that haven't started can be left out: the next generation already waits for them.
         return [each.job_id for each in alive if each is alive[0] or each.standing is Standing.STARTED]
 
-    def begin(self, job: NewJob, at: datetime, place: int) -> EnqueueResult:
-        """Note a new generation, which is to be at this place among the jobs that are added."""
+    def begin(self, job: NewJob, at: datetime, index: int) -> EnqueueResult:
+        """Record a new generation. ``index`` is its position among the batch's new jobs."""
         row, number, intent = self.row, 1 if self.fresh else self.row.generation + 1, intent_of(job)
         if not self.fresh:
             row.supersedes = row.supersedes or intent.window is Window.UNLESS_FAILED or None
-        self.fresh, self.changed = False, self.changed or not self.fresh
+        self.changed = self.changed or not self.fresh
+        self.fresh = False
         row.generation, row.job_id, row.name, row.enqueued_at = number, job.id, job.name, at
         row.settled_as = self.ended = None
         row.occurrence, row.owner = occurrence_of(intent), key_owners.owner_to_store(intent, row.owner)
-        self.unfinished.insert(0, Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
+        self.unfinished.insert(0, Generation(job.id, number, job.name, at, Standing.PENDING, new=index))
         return EnqueueResult(Admission.NEW, job.id, number, job.name, at)
 
     def is_written_after(self, call: Call | None, at: datetime) -> bool:
-        """Whether an enqueue that was made after this one has written the work already.
+        """Whether a later enqueue has already written the key's work, before this one left its outbox.
 
-        One that seems to be made far in the future says nothing about the order: its clock was wrong.
+        A write that is dated far in the future is ignored, because its clock was wrong.
         """
         row = self.row
         if call is None or self.fresh or row.written_at is None:
@@ -124,7 +125,7 @@ class _Known:
         return (call.at, call.id) < (written_at, row.written_by) and written_at <= outboxes_now + FAR_BACK
 
     def sign(self, call: Call | None, at: datetime) -> None:
-        """Note which enqueue has written the work, for as long as an earlier one may still arrive."""
+        """Record which enqueue wrote the work, and keep the key while an earlier one may still arrive."""
         row, signature = self.row, (call.at, call.id) if call else (at, None)
         if (row.written_at and to_utc(row.written_at), row.written_by) != signature:
             (row.written_at, row.written_by), self.changed = signature, True
@@ -147,7 +148,7 @@ class EnqueuePlan:
     def __init__(
         self, rows: Sequence[Key], own: set[UUID], at: datetime, using: str, *, copies: bool
     ) -> None:
-        """Read the generations. ``own``: the ids of the batch's jobs, one of which a row made now carries."""
+        """Read the keys' generations. ``own`` holds the batch's job ids, which identify new key rows."""
         fresh = {row.pk for row in rows if is_just_inserted(row, own, at)}
         found = generations.read([row for row in rows if row.pk not in fresh], at, using)
         self._known = {
@@ -163,62 +164,62 @@ class EnqueuePlan:
         self._older: dict[UUID, list[UUID]] = {}
 
     def row(self, queue: str, key: str) -> Key:
-        """Return the row of a key, as the enqueues so far leave it."""
+        """Return a key's row with the changes that are planned so far."""
         return self._known[queue, key].row
 
     def add(self, number: int, job: NewJob, *, skip_refused: bool) -> EnqueueResult:
-        """Decide about an enqueue, and note what it writes. Raises Refused."""
+        """Decide what an enqueue does, and add its writes to the plan. Raises Refused."""
         intent = intent_of(job)
-        known = self._known[job.queue, intent.key]
-        if intent.on_conflict is not OnConflict.REPLACE:  # which gives it new work, and new time
-            self._end_late(known)
-        is_behind = known.is_written_after(intent.call, self._at)
-        current = known.current(self._at)
-        if current and is_behind and not self._repeats(job, known.row, current):
+        key_state = self._known[job.queue, intent.key]
+        if intent.on_conflict is not OnConflict.REPLACE:  # a replacement gives an expired job a new expiry
+            self._end_late(key_state)
+        is_behind = key_state.is_written_after(intent.call, self._at)
+        current = key_state.current(self._at)
+        if current and is_behind and not self._repeats(job, key_state.row, current):
             current = current._replace(overtaken=True)
         verdict = decide(intent, current)
         if verdict is Admission.NEW:
             if intent.on_conflict is OnConflict.REPLACE:
-                self._older[job.id] = known.could_run_later()
-            landed = known.begin(job, self._at, len(self.news))
+                self._older[job.id] = key_state.could_run_later()
+            result = key_state.begin(job, self._at, len(self.news))
             self._begun[job.id] = number
-            self.news.append(job._replace(generation=landed.generation))
+            self.news.append(job._replace(generation=result.generation))
         else:
-            landed = known.landed(verdict)
+            result = key_state.landed(verdict)
             if verdict not in (Admission.RETURN, Admission.REPLACE):
                 if skip_refused:
-                    return landed
-                raise Refused(landed, number, self._begun.get(landed.job_id))
-            self._meet(job, known, verdict)
+                    return result
+                raise Refused(result, number, self._begun.get(result.job_id))
+            self._meet(job, key_state, verdict)
         if verdict is not Admission.RETURN and not is_behind and not self._copies:
-            known.sign(intent.call, self._at)
-        known.remember(intent.window)
-        is_untouched = landed.job_id not in self.replaced and landed.job_id not in self._late
-        return landed._replace(job=self._read.get(landed.job_id)) if is_untouched else landed
+            key_state.sign(intent.call, self._at)
+        key_state.remember(intent.window)
+        is_untouched = result.job_id not in self.replaced and result.job_id not in self._late
+        return result._replace(job=self._read.get(result.job_id)) if is_untouched else result
 
     def _repeats(self, job: NewJob, row: Key, current: Current) -> bool:
-        """Whether a job would be the next generation, with the arguments of a direct enqueue's.
+        """Whether a job would start a new generation with the same arguments as the last, direct enqueue.
 
-        That one did not wait for the outbox's transaction, and may have started before its commit. Another
-        run brings back nothing old, and sees what was written.
+        The direct enqueue didn't wait for the outbox's transaction, so its job may have started before that
+        commit. Another run is safe, because it restores no outdated arguments, and it sees the commit.
         """
         if row.written_by is not None or not is_over(intent_of(job), current):
             return False
         last = Job.objects.using(self._using).filter(pk=row.job_id)
         return job.payload in last.values_list(Job.as_stored("payload"), flat=True)
 
-    def _end_late(self, known: _Known) -> None:
+    def _end_late(self, key_state: _Known) -> None:
         """Cancel expired generations, so that an enqueue doesn't return a job that will never run."""
-        late = {each.job_id for each in known.unfinished if each.late} - self.replaced.keys()
+        late = {each.job_id for each in key_state.unfinished if each.late} - self.replaced.keys()
         if late:
-            known.unfinished = [each for each in known.unfinished if each.job_id not in late]
-            known.ended = JobState.CANCELLED if known.row.job_id in late else known.ended
+            key_state.unfinished = [each for each in key_state.unfinished if each.job_id not in late]
+            key_state.ended = JobState.CANCELLED if key_state.row.job_id in late else key_state.ended
             self._late |= late
             self.held |= late
 
-    def _meet(self, job: NewJob, known: _Known, verdict: Admission) -> None:
-        """Hold the generation that was found, if it has not started; replace what it is to do."""
-        first = next(iter(known.unfinished), None)
+    def _meet(self, job: NewJob, key_state: _Known, verdict: Admission) -> None:
+        """If the existing generation has not started, plan to lock it, and for REPLACE to update its work."""
+        first = next(iter(key_state.unfinished), None)
         if first is None or first.standing is not Standing.PENDING:
             return
         if first.new is None:
@@ -243,7 +244,7 @@ class EnqueuePlan:
         """Write the new jobs, the replaced jobs and the changed keys."""
         using, at = self._using, self._at
         cancel_expired(sorted(self._late), at=at, using=using)
-        changed = [known.row for known in self._known.values() if known.changed]
+        changed = [key_state.row for key_state in self._known.values() if key_state.changed]
         if len(changed) == 1:
             update_key(
                 changed[0].pk, {name: getattr(changed[0], name) for name in MUTABLE_COLUMNS}, using=using
@@ -272,7 +273,7 @@ class EnqueuePlan:
 
 
 def _kept_expiry(due_at: datetime | None, expires_at: datetime | None, start: datetime) -> datetime | None:
-    """Return the expiry of a replaced job that is now due at ``start``: it has no less time than it had."""
+    """Return the expiry for a replaced job that is now due at ``start``. It keeps at least as much time."""
     if due_at is None or expires_at is None or expires_at <= due_at:
         return None
     try:

@@ -14,11 +14,11 @@ from django_backwave.models import Job
 
 
 class EnqueueResult(NamedTuple):
-    """The result of an enqueue, with the job that it led to. ``generation`` is None without a key.
+    """The result of an enqueue: the job that it created or found. ``generation`` is None without a key.
 
-    ``settled_as``: how that one ended, None if it has not, or if its row was deleted by hand. ``job``: its
-    row, if the enqueue has read all of that and has left it as it was. ``key``: the job's key, if that is
-    longer than the one asked for.
+    ``settled_as``: that job's final state. None if the job is unfinished, or its row was deleted manually.
+    ``job``: that job's row, if the enqueue has read the whole row and has not changed it.
+    ``key``: the job's actual key, if that is longer than the requested key.
     """
 
     admission: Admission
@@ -32,9 +32,10 @@ class EnqueueResult(NamedTuple):
 
 
 class Refused(Exception):
-    """An enqueue that its key does not admit: nothing of its batch was written.
+    """A key has refused an enqueue, so nothing of the batch was written.
 
-    ``number``: which of them; ``earlier``: the one of the same batch that is in its way, if that is so.
+    ``landed`` describes the job that is in the way. ``number`` is the refused job's index in the batch.
+    ``earlier`` is the index of the job in the way, if that job belongs to the same batch.
     """
 
     def __init__(self, landed: EnqueueResult, number: int, earlier: int | None = None) -> None:
