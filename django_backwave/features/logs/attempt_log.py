@@ -1,4 +1,4 @@
-"""The lines of one attempt, in the worker's memory: its first and its last."""
+"""Buffers the first and the last log lines of one attempt in the worker's memory."""
 
 import os
 import threading
@@ -10,20 +10,22 @@ from django_backwave.core.work import Claimed
 from django_backwave.models import Log
 from django_backwave.worker.running.errors import storable
 
-#: The most characters that are kept from the beginning and from the end.
-HEAD, TAIL = 8_000, 24_000
+#: The most characters that are kept from the beginning and from the end of a log.
+HEAD = 8_000
+TAIL = 24_000
 
-#: Seconds until a running attempt's new lines are written. A full log waits longer, because it costs more.
-SOON, WHEN_FULL = 2.0, 5.0
+#: The delay before a running attempt's new lines are written. A full log waits longer, as it costs more.
+SOON = 2.0
+WHEN_FULL = 5.0
 
-#: One for all logs, because most never get a line. A finalizer may log while its thread holds it.
+#: One lock for all logs, because most never get a line. Reentrant, because a finalizer may log under it.
 _lock = threading.RLock()
 
 
 class AttemptLog:
-    """Safe from any thread. It doesn't refer to its attempt, whose context refers to it."""
+    """One attempt's log. Thread-safe. It has no reference to its attempt, which would make a cycle."""
 
-    row_id: UUID | None = None  # once it has been written, or may have been
+    row_id: UUID | None = None  # set when the first write is tried
     is_dropped = False
     size = 0  # characters after the head
     _head = ""
@@ -32,15 +34,15 @@ class AttemptLog:
     def __init__(
         self, job: Claimed, changed: Callable[["AttemptLog", float], None], *, keeps_all: bool
     ) -> None:
-        """``changed`` gets the log, and the seconds within which it should be written."""
+        """``changed`` is called with the log, and the seconds within which it should be written."""
         self._numbers = job.job_id, job.attempt, job.start_number
         self._changed, self._keeps_all = changed, keeps_all
         self._rest: list[str] = []
         self._process = os.getpid()
 
     def add(self, text: str) -> None:
-        """Append text, and make room for it in the middle."""
-        if self.is_dropped or os.getpid() != self._process:  # in a fork, the lock may be held for ever
+        """Append text. If the log grows too long, drop lines from its middle."""
+        if self.is_dropped or os.getpid() != self._process:  # in a fork, the lock may be held forever
             return
         with _lock:
             self._rest.append(text)
@@ -50,13 +52,13 @@ class AttemptLog:
         self._changed(self, WHEN_FULL if self._left_out else SOON)
 
     def end(self, *, succeeded: bool) -> None:
-        """Have the log written at once, or deleted. A handler that is overdue may still add to it."""
+        """Have the log written or deleted immediately. A handler that is overdue may still add to it."""
         self.is_dropped = succeeded and not self._keeps_all
         if self.size:
             self._changed(self, 0.0)
 
     def text(self) -> str:
-        """Return all that is kept, as every database takes it."""
+        """Return the kept text, in a form that every database can store."""
         with _lock:
             if self.size > (TAIL if self._left_out else HEAD + TAIL):
                 self._shorten()

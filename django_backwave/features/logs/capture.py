@@ -1,7 +1,7 @@
-"""Gives each record of a handler its job's id and name, and hands its text to the attempt's log.
+"""Adds the job's id and name to each log record of a handler, and copies its text to the attempt's log.
 
-``Logger.callHandlers`` is wrapped, as error trackers do, because logging has no hook that serves. A handler
-on the root logger would miss loggers that don't propagate, and would turn off ``basicConfig()``. A record
+This wraps ``Logger.callHandlers``, as error trackers do, because logging has no suitable hook. A log handler
+on the root logger would miss loggers that don't propagate, and would disable ``basicConfig()``. A record
 factory would run before the filters that remove secrets, and make ``extra={"job_id": ...}`` raise KeyError.
 """
 
@@ -18,18 +18,18 @@ from django_backwave.client import registry
 from django_backwave.features.logs import text
 from django_backwave.worker.running.state import running
 
-#: These tell of each attempt's start and end, which the job's page shows anyway.
+#: These loggers report each attempt's start and end, which the job's page shows anyway.
 _LEFT_OUT = ("django_backwave.worker", "django.tasks", "django_tasks", "celery.app.trace", "celery.worker")
 
-#: The level with which a test turns on INFO. Nobody else uses it, so it marks what only the log may get.
+#: Tests enable INFO with this otherwise unused level. It marks records that only the job's log may get.
 _ONLY_FOR_THE_LOG = logging.INFO - 1
 
-#: Each is called before a handler's record goes to the project's handlers.
+#: Functions that are called before a job's log record goes to the project's log handlers.
 before_handlers: list[Callable[[], None]] = []
 
 
 def in_worker() -> None:
-    """Capture from now on. Call it after Celery has set up logging, or this would override ``--loglevel``."""
+    """Start capturing in a worker. Call it after Celery's logging setup, or it overrides ``--loglevel``."""
     _wrap()
     for logger in [] if logging.root.handlers else _without_set_up():
         logger.setLevel(logging.INFO)
@@ -53,7 +53,7 @@ def in_test() -> Iterator[None]:
 def _without_set_up() -> list[logging.Logger]:
     """Return the loggers of the packages that define jobs, if the project has chosen no level for them.
 
-    Those of libraries stay quiet, because at INFO they log addresses with tokens.
+    The loggers of libraries are left alone, because at INFO they log URLs that contain tokens.
     """
     if settings.LOGGING or logging.root.level != logging.WARNING:
         return []
@@ -63,20 +63,20 @@ def _without_set_up() -> list[logging.Logger]:
 
 @cache
 def _wrap() -> None:
-    usual = logging.Logger.callHandlers
+    original = logging.Logger.callHandlers
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
         job, log = running.get()
         if job is not None:
-            # In ``__dict__``, where formatters look. The handler's own ``extra`` wins.
+            # Formatters read the record's ``__dict__``. Values from the job's own ``extra`` take precedence.
             vars(record).setdefault("job_id", str(job.job_id))
             vars(record).setdefault("job_name", job.name)
-            if event := text.event_of(record):  # structlog's formatter prints only what is in there
+            if event := text.event_of(record):  # structlog's formatter prints only the event's entries
                 record.msg = event | {name: event.get(name, vars(record)[name]) for name in text.OF_JOB}
             for function in before_handlers:
                 function()
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _ONLY_FOR_THE_LOG:
-            usual(self, record)  # first, because the handlers' filters may remove secrets from the record
+            original(self, record)  # first, because the handlers' filters may remove secrets from the record
         if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
             log.add(text.of(_filtered(self, record)))
 
@@ -84,9 +84,9 @@ def _wrap() -> None:
 
 
 def _filtered(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:
-    """Pass a record that was below the level of all handlers through their filters, which may remove secrets.
+    """Apply the log handlers' filters, which may remove secrets, to a record below all handlers' levels.
 
-    Those of Django's mail handler are spared, because they usually count records to limit the mails.
+    The filters of Django's mail handler are skipped, because they usually count records to limit the mails.
     """
     handlers, above = list(logger.handlers), logger
     while above.propagate and above.parent is not None:
@@ -97,7 +97,7 @@ def _filtered(logger: logging.Logger, record: logging.LogRecord) -> logging.LogR
             try:
                 if isinstance(changed := handler.filter(record), logging.LogRecord):
                     record = changed
-            except Exception:  # it was not written for such a record, and may not have removed the secret
+            except Exception:  # the filter wasn't written for such a record, and may have left a secret in it
                 record.msg, record.args, record.exc_info = "[a filter has failed]", None, None
     return record
 

@@ -8,7 +8,7 @@ from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.models import Attempt, Log, Worker
 from django_backwave.store.database import clock
 
-#: Seconds within which a healthy worker writes the log of an attempt that has ended.
+#: The time within which a healthy worker writes the log of an attempt that has ended.
 WRITTEN_WITHIN = 1.0
 
 
@@ -18,7 +18,7 @@ def newest(job_id: UUID, *, most: int = KEPT_ATTEMPTS, using: str) -> list[Log]:
 
 
 def text_of(job_id: UUID, attempt: int | None, *, using: str) -> str:
-    """Return the log of one attempt, or of all in their order."""
+    """Return the log of one attempt, or the logs of all attempts in order."""
     if conf.kept_logs() != "off":
         _wait_for_last_lines(job_id, using)
     logs = newest(job_id, using=using)
@@ -26,12 +26,12 @@ def text_of(job_id: UUID, attempt: int | None, *, using: str) -> str:
 
 
 def _wait_for_last_lines(job_id: UUID, using: str) -> None:
-    """A log is written after the outcome, so whoever reacts to that outcome would miss its end."""
+    """Wait if an attempt has just ended: its log is written after its outcome, and may be incomplete."""
     now = clock.read(using)
     just_ended = Attempt.objects.using(using).filter(
         job_id=job_id,
         finished_at__range=(clock.after(now, -WRITTEN_WITHIN), now),
-        worker__in=Worker.objects.values("name"),  # the test helpers have no row, and write at once
+        worker__in=Worker.objects.values("name"),  # the test helpers have no row, and write immediately
     )
     if just_ended.exists():
         time.sleep(WRITTEN_WITHIN)

@@ -1,6 +1,6 @@
-"""The text that is stored of a record.
+"""Formats a log record for storage.
 
-It begins with the time in UTC and the level. Its further lines are indented, so none can pass for a record.
+The text begins with the time in UTC and the level. Further lines are indented, so none looks like a record.
 """
 
 import logging
@@ -8,23 +8,26 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
-#: The most characters of one record, and how many of them are from its beginning.
-LONGEST, BEGINNING = 4_000, 1_000
+#: The most characters of one record.
+LONGEST = 4_000
+
+#: How many characters of a longer record are taken from its beginning. The rest comes from its end.
+BEGINNING = 1_000
 
 #: Finds the time and the level of each record in a log.
 START = re.compile(r"^(\d{4}-\d\d-\d\dT[\d:.]{12}Z) (\S+)", re.MULTILINE)
 
-#: What a handler's records are given.
+#: The attributes that are added to each log record of a job.
 OF_JOB = ("job_id", "job_name")
 
-#: The entries of structlog's events that a stored line, or its page, shows anyway.
+#: The keys of structlog events whose values the stored line, or the job's page, shows anyway.
 _SHOWN_ANYWAY = {"event", "level", "logger", "timestamp", "exc_info", "exception", *OF_JOB}
 
 _FORMATTER = logging.Formatter()
 
 
 def of(record: logging.LogRecord) -> str:
-    """Return a record's text, which ends with a line break. The record stays as it is."""
+    """Return a record's text, which ends with a line break. The record is not modified."""
     try:
         parts = [_message(record), record.exc_text, record.stack_info]
         if record.exc_info and not record.exc_text:

@@ -13,17 +13,18 @@ from django_backwave.worker.runtime import Runtime
 
 
 class Runners(AddOn):
-    """Keeps the pool of runners.
+    """Owns the worker's pool of runners.
 
-    Runners are started with the worker's command line, so the command makes the pool and gives it as
-    ``runners``.
+    Runners are started with the worker's command line, so the management command creates the pool and passes
+    it to the worker as ``runners``.
     """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
         self._pool: RunnerPool = runtime.given.get("runners") or RunnerPool(None, Lifetime())
         self._pool.slots = runtime.options.concurrency
-        self._run_batch, self._is_paused = partial(batches.run, attempts.slots), attempts.is_paused
+        self._run_batch = partial(batches.run, attempts.slots)
+        self._is_paused = attempts.is_paused
         attempts.executor = self
 
     def takes(self, task: BackWaveTask) -> bool:
@@ -32,7 +33,7 @@ class Runners(AddOn):
 
     @property
     def is_unable(self) -> bool:
-        """Whether such an attempt would get no runner now."""
+        """Whether no runner is available now, because runners fail to start."""
         return self._pool.has_none
 
     def execution_for(self, *args: Any) -> WatchingExecution:
@@ -40,11 +41,11 @@ class Runners(AddOn):
         return WatchingExecution(self._pool, self._run_batch, self._is_paused, *args)
 
     def watch(self) -> None:
-        """End the runners that have long been idle, and try again if starts have failed."""
+        """End the runners that have been idle for too long, and retry after a failed start."""
         self._pool.tidy()
 
     def stop(self) -> None:
-        """Ask the idle runners to end, so that they end side by side with the worker's threads."""
+        """Ask the idle runners to exit, so that they shut down concurrently with the worker's threads."""
         self._pool.tidy(all_idle=True)
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """Decides whether a runner starts a job of its batch, or the worker takes that job back.
 
-For each follower the worker puts a byte into a socket, from which both sides read. The kernel gives each byte
-to only one of them, so no job is both started and taken back, even if a side is frozen or killed.
+For each follower (a job after the first), the worker writes one byte, a *permit*, to a socket from which both
+sides read. The kernel gives each byte to only one reader. So no job is both started and taken back, even if
+one side is frozen or killed.
 """
 
 import os
@@ -9,15 +10,15 @@ import select
 import socket
 from contextlib import suppress
 
-#: The most bytes that one read takes: more than a worker prefetches jobs.
+#: Larger than the number of jobs that a worker prefetches, so that one read empties the socket.
 _ALL = 4096
 
 
 class Permits:
-    """The worker's side. It has both ends of the socket, and the runner inherits ``descriptor``."""
+    """The worker's side of the permits. It holds both socket ends; the runner inherits ``descriptor``."""
 
     def __init__(self, channel: socket.socket) -> None:
-        """``channel``: the socket that the runner's death closes. Raises OSError."""
+        """``channel`` is the socket that closes if the runner dies. Raises OSError."""
         self._ours, self._theirs = socket.socketpair()
         self._ours.setblocking(False)
         self._theirs.setblocking(False)
@@ -27,16 +28,16 @@ class Permits:
         self.descriptor = self._theirs.fileno()
 
     def give(self, count: int) -> None:
-        """Let the runner start so many followers. Call it before their batch is sent."""
+        """Allow the runner to start ``count`` followers. Call this before the batch is sent."""
         _read(self._ours.fileno(), _ALL)  # drop the wakeup that ended the last batch
         self._ours.send(bytes(count))
 
     def take_back(self) -> int:
-        """Let the runner start no more followers, and return how many permits it has not taken."""
+        """Revoke the permits that the runner has not taken, and return their number."""
         return _read(self.descriptor, _ALL)
 
     def wait(self, seconds: float) -> None:
-        """Wait until the runner takes no more or dies, but no longer than this."""
+        """Wait at most ``seconds`` for the runner to signal the end of its batch, or to die."""
         self._stopped.poll(seconds * 1000)
 
     def close(self) -> None:
@@ -51,7 +52,7 @@ def take(descriptor: int) -> bool:
 
 
 def take_no_more(descriptor: int) -> None:
-    """In the runner: wake the worker. Call it before the batch's last job is reported."""
+    """In the runner: tell the worker that no more permits will be taken. Call it before the last report."""
     with suppress(OSError):
         os.write(descriptor, b"\0")
 

@@ -1,9 +1,9 @@
-"""Hands a runner several quick jobs at once, which saves both sides a wakeup for each.
+"""Sends a runner several quick jobs together, which saves both processes a wakeup per job.
 
-A *batch* is a slot's attempt and its *followers*: prefetched attempts that the slot has reserved. The runner
-starts a follower only with one of the ``permits``. The slot's thread sleeps until the runner takes no more,
-or for ``WITHIN`` seconds, and takes the other permits back. Then the runner can go no further, so only the
-last attempt that it has taken is ever stopped or killed.
+A *batch* is a slot's attempt plus its *followers*: prefetched attempts that the slot has reserved. The runner
+needs a permit to start each follower (see ``batch_permits.py``). The slot's thread sleeps until the runner
+signals the end of the batch, or for ``RESERVATION_SECONDS``, and then revokes the remaining permits. After
+that the runner can start nothing more, so only its last attempt is ever stopped or killed.
 """
 
 from functools import partial
@@ -14,15 +14,15 @@ from django_backwave.features.runners.runner import Runner
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 
-#: Seconds after which the followers that have not started wait for any slot again.
+#: After this time, followers that have not started are released to run in any slot.
 WITHIN = 0.05
 
-#: The most characters in a follower's payload. A follower that is taken back is sent a second time.
+#: The most characters in a follower's payload. A follower that is taken back has to be sent a second time.
 FOLLOWER_LENGTH = 10_000
 
 
 def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> Report:
-    """Run an attempt and at most so many followers. Return one report, and give the others to ``slots``."""
+    """Run an attempt and up to ``most`` followers. Return one report, and pass the others to ``slots``."""
     followers: list[WatchingExecution] = []
     permits = runner.permits
     if permits is not None and first.can_batch:
@@ -37,7 +37,7 @@ def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> 
         earlier, current = current, followers.pop(0)
         current.follow(earlier, runner)
     report = current.see_out(runner, death)
-    for follower in followers:  # the runner has taken their permits, and its reports are lost
+    for follower in followers:  # the runner took their permits, but died before their reports were read
         slots.finished(follower.perhaps_ran())
     return report
 

@@ -27,25 +27,25 @@ from django_backwave.worker.running.state import SILENT, Handler, Host
 
 
 class LogToWorker:
-    """Sends each line at once, so that a kill loses none."""
+    """Sends each log line to the worker immediately, so that none is lost if the runner is killed."""
 
     def __init__(self, key: AttemptKey, channel: messages.Channel) -> None:
         self._key, self._channel = key, channel
         self._sender: int | None = os.getpid()
 
     def add(self, text: str) -> None:
-        """Send it in pieces that no signal handler can cut. A fork sends nothing."""
+        """Send the text in chunks that a signal handler can't interrupt. A forked child sends nothing."""
         with suppress(ConnectionError):  # the worker is gone, and the runner is about to notice
             for start in range(0, len(text), messages.AT_ONCE) if os.getpid() == self._sender else ():
                 self._channel.send(messages.Logged(self._key, text[start : start + messages.AT_ONCE]))
 
     def end(self, *, succeeded: bool) -> None:
-        """Send nothing more, because nobody reads the socket between two jobs."""
+        """Stop sending, because the worker doesn't read the socket between two jobs."""
         self._sender = None
 
 
 class InsideExecution(Execution):
-    """Runs an attempt, and tells the worker at once whatever it must know if the runner dies next."""
+    """Runs an attempt, and immediately sends the worker whatever it would need if the runner then died."""
 
     switch: MirroredSwitch
 
@@ -68,9 +68,9 @@ class InsideExecution(Execution):
         self._in_handler = False
 
     def track_error(self, report: Report) -> bool:
-        """Give error trackers the real exception of a job's last attempt, and return whether that was done.
+        """Give error trackers the real exception of a job's last attempt. Return whether that was done.
 
-        The worker would do it after the write, but it has only the exception's text.
+        The worker normally does this after writing the outcome, but it has only the exception's text.
         """
         if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or report.is_expected:
             return False
@@ -82,21 +82,22 @@ class InsideExecution(Execution):
 
     @property
     def ends_its_batch(self) -> bool:
-        """Whether the worker has to see to something before the next job starts.
+        """Whether the worker has work to do before the runner may start the next job.
 
-        That is the progress, which the next job would overwrite, or a stopped or failed handler's programs.
+        The worker must read the progress before the next job overwrites it, and must kill the subprocesses of
+        a handler that was stopped or has failed.
         """
         return self.notes.news is not None or self.switch.reason is not None or self.error is not None
 
     @property
     def may_be_interrupted(self) -> bool:
-        """Whether the handler's code runs, and no commit of its success is under way."""
+        """Whether the handler is running, and its success is not being committed right now."""
         return self._in_handler and (self.recorded is None or self.landed)
 
     def close(self) -> None:
-        """Let go of the page, and of all that refers back to this attempt.
+        """Detach from the shared page, and break all reference cycles through this attempt.
 
-        In a cycle, the payload would stay in memory for hundreds of jobs, until garbage is collected.
+        A cycle would keep the payload in memory for hundreds of jobs, until the garbage collector runs.
         """
         self.switch.detach()
         self.end_log(Verdict.APPLIED)
@@ -104,7 +105,7 @@ class InsideExecution(Execution):
         self.notes = SILENT
 
     def count_from(self, failures: int, max_attempts: int) -> None:
-        """Set the job's failures, and tell the worker of them."""
+        """Update the job's failure count, here and in the worker."""
         super().count_from(failures, max_attempts)
         self._send(messages.Recounted(failures, max_attempts))
 
@@ -114,7 +115,7 @@ class InsideExecution(Execution):
         self._send(messages.Retimed(seconds))
 
     def before_mark(self) -> None:
-        """Record no step of a handler that is about to be killed."""
+        """Exit before recording a step if this is a forked child, or the runner is about to be killed."""
         forked_children.exit_if_forked(self._pid)
         self.switch.end_if_doomed()
 
@@ -131,7 +132,7 @@ class InsideExecution(Execution):
         return partial(self._then_stop_timers, call) if callable(call) else call
 
     def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
-        """Call the handler, and stop the timers that it has left: they could interrupt the commit."""
+        """Call the handler, then stop any timers that it left running: they could interrupt the commit."""
         try:
             self._in_handler = True
             return function()
@@ -151,7 +152,8 @@ class InsideExecution(Execution):
 
         try:
             with super()._completing(announced, waits=waits):
-                # The handler's ``on_commit`` functions may take long, and must not be killed for a lease.
+                # Announce the commit first. The handler's own ``on_commit`` functions may be slow, and the
+                # runner must not be killed for a lost lease while they run.
                 when_committed(connections[self.using], self._committed)
                 yield
         finally:
@@ -171,9 +173,10 @@ class InsideExecution(Execution):
 
     def _send(self, message: messages.Message) -> None:
         if os.getpid() != self._pid:
-            return  # a fork doesn't speak for the attempt
+            return  # a child that the handler has forked must not report on the attempt
         if isinstance(message, messages.Committing) and len(message.success.output) > messages.AT_ONCE:
-            # Signal handlers run in the main thread. One that raises there would leave half a message.
+            # Send from another thread. Signal handlers run in the main thread, and one that raised during
+            # the send would leave half a message in the socket.
             thread = threading.Thread(target=self._channel.send, args=[message])
             thread.start()
             thread.join()

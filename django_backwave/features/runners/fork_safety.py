@@ -1,6 +1,6 @@
-"""Finds the locks that other threads hold. A fork lacks those threads, so nothing would release them there.
+"""Finds locks held by other threads. Those threads don't exist in a fork, so the locks would stay held there.
 
-Only Python's locks can be seen, and not those that C code keeps to itself.
+Only Python's locks can be detected, not locks that are private to C code.
 """
 
 import gc
@@ -19,13 +19,13 @@ def other_threads() -> list[str]:
 
 
 class Locks:
-    """All locks of this process. Make it just before a fork, and ask it in the fork, where nothing moves.
+    """All locks of this process. Create it just before a fork, and query it in the single-threaded child.
 
-    To search for the locks there would write to every object, and so copy every page.
+    Searching for the locks in the child would write to every object, and so copy every memory page.
     """
 
     def __init__(self) -> None:
-        gc.unfreeze()  # or the search would miss what is frozen
+        gc.unfreeze()  # ``gc.get_objects()`` omits frozen objects
         found = [each for each in gc.get_objects() if issubclass(type(each), (*_KINDS, threading.Condition))]
         self._conditions = [each for each in found if isinstance(each, threading.Condition)]
         self._locks = [each for each in found if not isinstance(each, threading.Condition)]
@@ -36,11 +36,12 @@ class Locks:
         )
 
     def any_is_held(self) -> bool:
-        """Whether one is held, or a thread was in the middle of an import."""
-        # Two kinds guard nothing: that on which a thread waits in a condition's line, and, before Python
-        # 3.13, that which stands for a thread's life.
-        lines = [each for one in self._conditions for each in vars(one).values() if isinstance(each, deque)]
-        harmless = {id(each) for group in (*lines, vars(threading.main_thread()).values()) for each in group}
+        """Whether any lock is held, or another thread was in the middle of an import."""
+        # Two kinds of held locks are harmless: those on which the waiters of a ``Condition`` block, and
+        # (before Python 3.13) the one that a ``Thread`` holds while it is alive.
+        waiters = [each for one in self._conditions for each in vars(one).values() if isinstance(each, deque)]
+        groups = (*waiters, vars(threading.main_thread()).values())
+        harmless = {id(each) for group in groups for each in group}
         return self._is_importing or any(_is_held(each) for each in self._locks if id(each) not in harmless)
 
 

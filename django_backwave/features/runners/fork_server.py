@@ -1,9 +1,10 @@
-"""The worker's handle of its *template*: a fork of the worker from before its threads, which forks runners.
+"""The worker's side of the *fork server*: a copy of the worker, made before its threads, that forks runners.
 
-It runs ``fork_server_loop.py``. The worker sends it the files for a runner, and a pipe on which it answers twice: with
-the runner's id, and with its exit code. Nothing else depends on it, so a runner goes on if its template dies
-or hangs, and only the exit code is then unknown. A worker that has threads can't fork another template, so
-its later runners are fresh.
+The server runs ``fork_server_loop.py``. For each runner, the worker sends it the runner's file descriptors
+and a pipe. The server replies twice on that pipe: with the runner's pid, and later with its exit code.
+
+If the server dies or hangs, existing runners keep working, and only their exit codes are lost. A worker that
+has threads can't fork a new server, so it starts later runners as fresh interpreters.
 """
 
 import os
@@ -25,10 +26,10 @@ from django_backwave.worker import clock
 
 logger = get_logger("worker")
 
-#: Seconds in which a template must have forked.
+#: The time that the fork server has to fork a runner.
 FORK_WITHIN = 10.0
 
-#: Each of its answers, and the index that comes with a request.
+#: The wire format of the server's replies, and of the runner's index in a request.
 ANSWER = struct.Struct("i")
 
 
@@ -40,7 +41,7 @@ def _answer(pipe: int, *, within: float) -> int | None:
 
 
 class _Fork:
-    """What ``Runner`` needs of a ``Popen``, for a child of the template."""
+    """The part of ``Popen``'s interface that ``Runner`` needs, for a child of the fork server."""
 
     def __init__(self, pid: int, answers: int) -> None:
         self.pid, self._answers = pid, answers
@@ -48,7 +49,7 @@ class _Fork:
         self._code: int | None = None
 
     def poll(self) -> int | None:
-        return UNKNOWN_CODE if self.life.is_over else None  # ``wait`` learns the real one
+        return UNKNOWN_CODE if self.life.is_over else None  # ``wait`` reads the real exit code
 
     def wait(self, timeout: float | None = None) -> int:
         began = clock.monotonic()
@@ -67,7 +68,7 @@ class _Fork:
 
 
 class ForkedRunner(Runner):
-    """A runner whose parent is the template."""
+    """A runner whose parent is the fork server."""
 
     is_fork = True
 
@@ -87,7 +88,7 @@ class ForkedRunner(Runner):
 
 
 class Template:
-    """The process. Safe from any thread, once it is made."""
+    """The worker's handle of the fork server process. Thread-safe."""
 
     def __init__(self, serve: Callable[[socket.socket], object]) -> None:
         """Fork this process. The fork calls ``serve`` with its end of a socket, and exits. Raises OSError."""
@@ -102,26 +103,26 @@ class Template:
                 except BaseException:
                     traceback.print_exc()
                 finally:
-                    os._exit(0)  # what the imports have left for the exit is the worker's
+                    os._exit(0)  # skip the ``atexit`` functions, which belong to the worker
         self._life = Life(self.pid)
         self._is_closed = False
 
     def becomes_ready(self) -> bool:
-        """Wait for its first answer. If none comes, close it."""
+        """Wait for the server's first reply, and return whether it came. If not, close the server."""
         if _answer(self._end.fileno(), within=START_WITHIN) is None:
             self.close()
         return not self._is_closed
 
     @property
     def is_up(self) -> bool:
-        """Whether it still runs."""
+        """Whether the server process is still alive."""
         with self._lock:
             if not self._is_closed and self._life.is_over:
                 self._give_up("has ended")
             return not self._is_closed
 
     def fork(self, index: int, files: list[int], answers: int) -> int:
-        """Return the id of a new runner. Raises OSError."""
+        """Ask the server to fork a runner, and return the runner's pid. Raises OSError."""
         with self._lock:
             if self._is_closed:
                 raise OSError("its template has ended")
@@ -137,7 +138,7 @@ class Template:
         return pid
 
     def close(self) -> None:
-        """Kill it, but none of its runners: each has a session of its own."""
+        """Kill the server. Its runners survive, because each has its own session."""
         with self._lock:
             self._kill()
 
@@ -145,7 +146,7 @@ class Template:
         if self._is_closed:
             return
         self._is_closed = True
-        with suppress(ProcessLookupError, ChildProcessError):  # a handler may have waited for any child
+        with suppress(ProcessLookupError, ChildProcessError):  # a handler's ``os.wait()`` may have reaped it
             if not self._life.is_over:
                 os.kill(self.pid, signal.SIGKILL)
             os.waitpid(self.pid, 0)

@@ -1,6 +1,6 @@
-"""The template's start and its loop: it forks a runner whenever the worker asks, and tells its exit code.
+"""The fork server's startup and main loop: it forks runners on request, and reports their exit codes.
 
-It starts no thread, keeps no connection, and runs no job. It forks through ``multiprocessing``, because
+The server starts no thread, keeps no connection, and runs no job. It forks through ``multiprocessing``:
 Celery and kombu drop their inherited connections in that module's hooks, which ``os.fork()`` doesn't run.
 """
 
@@ -34,19 +34,20 @@ from django_backwave.worker.processes.child import Line
 
 logger = get_logger("worker")
 
-#: Seconds for which the worker waits for a moment at which the project's threads hold no lock.
+#: How long the worker keeps trying to fork at a moment when none of the project's threads holds a lock.
 UNLOCKED_WITHIN = 5.0
 
 
 def start(run: Callable[[Inheritance], object], line: Line | None) -> Template | None:
-    """Fork the template, before the worker starts a thread. Each runner calls ``run``.
+    """Start the fork server. Call this before the worker starts any thread. Each runner will call ``run``.
 
-    A lock that is held at that moment would stay so in every runner. Rather than that, there is no template.
+    A lock that is held during the fork would stay held in every runner. If there is no moment without a held
+    lock, or the fork fails, return None: the worker then has no fork server.
     """
     hooks.around()
     connections.close_all()
     close_caches()
-    _flush_trackers()  # or each runner would send the same events
+    _flush_trackers()  # otherwise every runner would send the same buffered events
     gc.collect()
     end = clock.monotonic() + UNLOCKED_WITHIN
     try:
@@ -68,19 +69,20 @@ def start(run: Callable[[Inheritance], object], line: Line | None) -> Template |
 def _fork_template(run: Callable[[Inheritance], object], line: Line | None) -> Template:
     worker = os.getpid()
     _flush_streams()
-    _kept = of_all_threads()  # if the fork freed another thread's connection, its driver might take leave
+    # Keep a reference: freeing another thread's connection in the child might end its session on the server.
+    _kept = of_all_threads()
     locks = Locks() if other_threads() else None
-    gc.freeze()  # a search for garbage would write to every object, and so copy every page
+    gc.freeze()  # a garbage collection would write to every object, and so copy every memory page
 
     def serve(end: socket.socket) -> None:
         if locks is not None and locks.any_is_held():
             return
-        _flush_streams()  # their locks can't be seen: if one is held, this hangs, and no runner does
-        with signals.caught(lambda *_: None):  # as in a runner, only the worker decides when it stops
+        _flush_streams()  # stream locks can't be inspected: if one is held, hang here and not in a runner
+        with signals.caught(lambda *_: None):  # as with a runner, only the worker may stop this process
             os.setsid()
-            os.dup2(nothing := os.open(os.devnull, os.O_RDWR), 0)
-            if nothing:
-                os.close(nothing)
+            os.dup2(devnull := os.open(os.devnull, os.O_RDWR), 0)
+            if devnull:
+                os.close(devnull)
             if line is not None:
                 line.close()
             _Loop(worker, end, run).serve()
@@ -95,17 +97,17 @@ def _flush_streams() -> None:
 
 
 def _flush_trackers() -> None:
-    with suppress(Exception):  # it is not imported
+    with suppress(Exception):  # Sentry may not be imported
         sys.modules["sentry_sdk"].flush()
     for module, kind in (("trace", "tracer"), ("metrics", "meter"), ("_logs", "logger")):
-        with suppress(Exception):  # it is not imported, or has no SDK
+        with suppress(Exception):  # OpenTelemetry may not be imported, or may have no SDK
             getattr(sys.modules[f"opentelemetry.{module}"], f"get_{kind}_provider")().force_flush(2000)
 
 
 class _Loop:
     def __init__(self, worker: int, end: socket.socket, run: Callable[[Inheritance], object]) -> None:
         self._worker, self._end, self._run = worker, end, run
-        self._runners: dict[BaseProcess, int] = {}  # each with the pipe for its exit code
+        self._runners: dict[BaseProcess, int] = {}  # runner -> the pipe for its exit code
         self._start_method = multiprocessing.get_start_method(allow_none=True)
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._at_child = signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -115,7 +117,7 @@ class _Loop:
         events = select.poll()
         events.register(self._end, select.POLLIN)
         events.register(self._woken, select.POLLIN)
-        _tell(self._end.fileno(), 0)  # it is ready
+        _tell(self._end.fileno(), 0)  # tell the worker that the server is ready
         while os.getppid() == self._worker:
             ready = dict(events.poll(1000))
             self._reap()
@@ -125,7 +127,7 @@ class _Loop:
                 self._fork(*request)
 
     def _request(self) -> list[int]:
-        """Return a runner's index, a pipe for the answers and its files; nothing if the socket is closed."""
+        """Return a runner's index, reply pipe and descriptors; an empty list if the socket is closed."""
         try:
             data, files, _, _ = socket.recv_fds(self._end, ANSWER.size, len(Inheritance._fields))
         except ConnectionError:
@@ -135,9 +137,9 @@ class _Loop:
         return [*ANSWER.unpack(data), *files] if files else []
 
     def _fork(self, index: int, answers: int, *files: int) -> None:
-        in_session, its_end = os.pipe()
+        setsid_reader, setsid_writer = os.pipe()
         own = Inheritance(__version__, self._worker, *files)._replace(number=index)
-        arguments = own, [in_session, its_end, answers]
+        arguments = own, [setsid_reader, setsid_writer, answers]
         runner = multiprocessing.get_context("fork").Process(target=self._as_runner, args=arguments)
         try:
             runner.start()
@@ -145,13 +147,14 @@ class _Loop:
             _tell(answers, -(error.errno or 1))
             os.close(answers)
         finally:
-            for descriptor in (its_end, *files):
+            for descriptor in (setsid_writer, *files):
                 os.close(descriptor)
         if runner.pid is not None:
-            os.read(in_session, 1)  # the worker may kill its session as soon as it has the id
+            # Wait until the runner has its own session. The worker may kill that as soon as it has the pid.
+            os.read(setsid_reader, 1)
             _tell(answers, runner.pid)
             self._runners[runner] = answers
-        os.close(in_session)
+        os.close(setsid_reader)
 
     def _as_runner(self, own: Inheritance, pipes: list[int]) -> None:
         os.setsid()
@@ -160,13 +163,13 @@ class _Loop:
         self._end.close()
         for descriptor in (*pipes, self._woken, self._wake, *self._runners.values()):
             os.close(descriptor)
-        # What the imports have left for the exit may delete a folder, or end a program, that all runners use.
+        # An inherited ``atexit`` function might delete a folder, or end a subprocess, that all runners use.
         termination.forget_exit_functions()
         atexit.register(logging.shutdown)
         atexit.register(_flush_trackers)
         multiprocessing.set_start_method(self._start_method, force=True)  # a handler may choose its own
         if (numpy := sys.modules.get("numpy.random")) is not None:
-            numpy.seed()  # Python does that for ``random``
+            numpy.seed()  # Python reseeds only its own ``random`` after a fork
         self._run(own)
 
     def _reap(self) -> None:

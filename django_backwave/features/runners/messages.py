@@ -1,8 +1,8 @@
 """The messages between a worker and its runner, and the socket that carries them.
 
-Both ends are this package, in the same version, and nobody else has the socket. So the messages are pickled.
-Each class in a pickle costs an import on both sides, so ``Run`` and the usual ``Ended`` are sent as built-in
-types.
+Pickle is safe here: both ends run the same version of this package, and no other process has the socket.
+Each class in a pickle costs an import on both sides, so the two most frequent messages (``RunAttempts``, and
+an ``AttemptEnded`` with default values) are sent as built-in types.
 """
 
 import pickle
@@ -22,7 +22,7 @@ from django_backwave.worker.database.shortage import Refusal
 
 
 class Run(NamedTuple):
-    """The worker's order: run the first of these attempts, and each further one that has a permit.
+    """The worker's command: run the first of these attempts, and each further one that has a permit.
 
     Each job comes with the time of its claim. The monotonic clock is the same in all processes of a machine.
     """
@@ -31,9 +31,9 @@ class Run(NamedTuple):
     worker: str
     using: str
     marks_using: str
-    doubted_at: float  # older connections may lead to a server that has been replaced
+    doubted_at: float  # connections opened before this time may lead to a server that has been replaced
     keeps_logs: bool
-    route: Route  # of ``marks_using``
+    route: Route  # the route of the database ``marks_using``
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Committing:
-    """An atomic transaction is about to write this success. From here on, its COMMIT may land."""
+    """An atomic transaction is about to write this success. From now on, its COMMIT may take effect."""
 
     success: Succeeded
 
@@ -70,12 +70,12 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The handler has left ``context.atomic()``, and goes on without a lease."""
+    """The handler has left ``context.atomic()``, and continues without a lease."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recounted:
-    """A step has changed the number of the job's failures before this attempt, or how many it may have."""
+    """A step has changed the job's count of earlier failures, or its maximum number of attempts."""
 
     failures: int
     max_attempts: int
@@ -83,13 +83,13 @@ class Recounted:
 
 @dataclass(frozen=True, slots=True)
 class Retimed:
-    """A step with this timeout has begun; None: it has ended."""
+    """A step with this timeout has begun. None means that the step has ended."""
 
     seconds: float | None
 
 
 class Logged(NamedTuple):
-    """A piece of an attempt's log. A thread that the handler has left behind may send one after its end."""
+    """A piece of an attempt's log. A thread that outlives its handler may send one after the attempt."""
 
     key: AttemptKey
     text: str
@@ -125,13 +125,12 @@ type Message = (
     | Ended
 )
 
-#: Each pickle is preceded by its length.
+#: Each pickle is preceded by its length in bytes.
 _LENGTH = struct.Struct("!Q")
 
-#: The most bytes that one read takes.
 _CHUNK = 2**16
 
-#: A message with up to so many characters of output goes into the socket in one piece.
+#: A message with at most this many characters of text fits into a single write to the socket.
 AT_ONCE = 1_000
 
 
@@ -188,12 +187,12 @@ class Channel:
 
 _USUAL_END = tuple(Ended._field_defaults.values())
 
-#: Where a job has its instants.
+#: The positions of the datetimes in a ``Claimed``.
 _INSTANTS = slice(Claimed._fields.index("due_at"), Claimed._fields.index("claimed_at") + 1)
 
 
 def _packed(message: Message) -> Any:
-    """Return a ``Run`` as a list, a usual ``Ended`` as a tuple, and any other message as it is."""
+    """Convert the two most frequent messages to a list and a tuple. Return any other message unchanged."""
     if type(message) is Run:
         return [[(_packed_job(job), at) for job, at in message.jobs], *message[1:-1], tuple(message.route)]
     return message[:2] if type(message) is Ended and message[2:] == _USUAL_END else message
@@ -213,5 +212,6 @@ def _packed_job(job: Claimed) -> list[Any]:
 
 
 def _unpacked_job(fields: list[Any]) -> Claimed:
-    fields[0], fields[_INSTANTS] = UUID(int=fields[0]), map(datetime.fromisoformat, fields[_INSTANTS])
+    fields[0] = UUID(int=fields[0])
+    fields[_INSTANTS] = map(datetime.fromisoformat, fields[_INSTANTS])
     return Claimed._make(fields)

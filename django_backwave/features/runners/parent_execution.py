@@ -1,4 +1,4 @@
-"""An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
+"""The worker's side of an attempt in a runner: the slot's thread watches the runner, and may kill it."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -38,28 +38,29 @@ from django_backwave.worker.running.execution import Execution, NotItsTurn
 
 logger = get_logger("worker")
 
-#: A job is out of its pace if its runner's start took this share of the time between two starts, and this
-#: many seconds. Under a slow pace a runner's start hardly matters, and a hand-back would cost much, because
-#: the start that it has spent is not refunded.
-PACE_SHARE, PACE_SECONDS = 0.1, 0.1
+#: A rate-limited job is *out of pace*, and is handed back, if its wait for a runner exceeds both this share
+#: of the interval between two starts and this many seconds. At a slow rate the wait hardly matters, and a
+#: hand-back is expensive, because the start that the job has used up is not refunded.
+PACE_SHARE = 0.1
+PACE_SECONDS = 0.1
 
-#: After so many hand-backs for its pace, a job runs even out of it. Otherwise it could starve, if other jobs
-#: always use up the runner that it has left behind.
+#: After this many hand-backs, a job runs even if it is out of pace. Otherwise it could starve, if other jobs
+#: always use up the runner that was started for it.
 PACE_HAND_BACKS = 5
 
-#: After so many seconds of a runner's start, the job's cause tells of it. A usual start leaves no trace.
+#: If a runner takes longer than this to start, the job's ``cause`` says so. A faster start is not recorded.
 SLOW_START = 3.0
 
 
 class Death(NamedTuple):
     """Why a runner has ended during an attempt, or is to be killed."""
 
-    how: str  # continues "its runner ..."
+    how: str  # completes the sentence "its runner ..."
     reason: StopReason | None = None  # why the handler had been asked to stop
 
 
 class WatchingExecution(Execution):
-    """Hands its attempt to a runner, and reports only when the handler's code no longer runs."""
+    """Hands its attempt to a runner, and reports only after the handler's code has stopped running."""
 
     def __init__(
         self,
@@ -71,19 +72,19 @@ class WatchingExecution(Execution):
         """The other arguments are those of ``Execution``."""
         super().__init__(*args)
         task = self.handler.task
-        assert task is not None  # noqa: S101 - the executor has taken it
+        assert task is not None  # noqa: S101 - the add-on only accepts attempts with a task
         self.notes = self._new_notes()
         self._task = task
         self._pool = pool
         self._run_batch = run_batch
         self._is_paused = is_paused
         self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
-        self._progress: Progress | None = None  # the last that was read from the runner
-        self._earlier_start = 0.0  # what the page has from the runner's last job
-        self._stopped_at: float | None = None  # since when the handler has had a reason to stop
+        self._progress: Progress | None = None  # the latest progress read from the runner
+        self._earlier_start = 0.0  # the start time that the runner's previous job left on the shared page
+        self._stopped_at: float | None = None
         self._end: messages.Ended | None = None
-        self._waits_since: float | None = None  # since when it has been waiting for a runner
-        self._waited = 0.0  # seconds, once that wait is over
+        self._waits_since: float | None = None  # set while the attempt waits for a runner
+        self._waited = 0.0  # set when that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
         self._meter = Meter() if task.count_programs else None
@@ -100,15 +101,15 @@ class WatchingExecution(Execution):
         return "" if self._waited >= SLOW_START else super().new_cause
 
     def worker_stops(self) -> None:
-        """Give up the wait for a runner: its start may hang, and the handler would have little time left."""
+        """Stop waiting for a runner: its start may hang, and the handler would have little time left."""
         super().worker_stops()
         if self._waits_since is not None:
             self.request_stop(StopReason.SHUTDOWN)
 
     def run(self) -> Report:
-        """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing.
+        """Run the attempt in a runner, unless a stop is requested before it starts. Never raises.
 
-        If others follow it in a batch, the report may be one of theirs: see ``batches.run``.
+        In a batch, the returned report may belong to a follower: see ``batches.run_batch``.
         """
         self.taken_at = clock.monotonic()
         try:
@@ -151,14 +152,14 @@ class WatchingExecution(Execution):
         return self.switch.reason is None
 
     def _is_too_late(self) -> bool:
-        """Whether the claim's decision is out of date after the runner's start."""
+        """Whether the job has expired, been paused or fallen out of pace while the runner was starting."""
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
         return self._is_paused(job) or self._needs_new_turn()
 
     def _needs_new_turn(self) -> bool:
-        """Whether the job goes back because the runner's start has put it out of its pace."""
+        """Whether the wait for a runner has delayed a rate-limited job so much that it must go back."""
         job = self.job
         if job.spacing is None or self._waited <= max(PACE_SECONDS, PACE_SHARE * job.spacing):
             return False
@@ -174,18 +175,20 @@ class WatchingExecution(Execution):
         return self.never_ran()
 
     def _take_turn(self) -> None:
-        """On SQLite, take turns with the worker's other atomic jobs, which leaves room for the heartbeat."""
-        self.taken_at = clock.monotonic()  # the runner's start is no part of the wait, nor of the job's pace
+        """On SQLite, take turns with the worker's other atomic jobs, so that the heartbeat can write."""
+        self.taken_at = (
+            clock.monotonic()
+        )  # don't count the runner's startup in this wait, or the job's duration
         if self._task.atomic:
             self._turn.enter_context(turn(self.using, self._waits_to_begin))
 
     @property
     def can_batch(self) -> bool:
-        """Whether the attempt may run for a moment while the worker doesn't look."""
+        """Whether the attempt may run briefly without being watched by the worker."""
         return self._limit is None and not self._task.atomic and self.job.may_prefetch
 
     def send(self, runner: Runner, followers: Sequence[Execution]) -> Death | None:
-        """Send the batch that begins with this attempt, or return why the runner has to go."""
+        """Send the batch that begins with this attempt. On failure, return why the runner must be killed."""
         self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
         runner.jobs += 1
         runner.page.write_stop(self.switch)
@@ -207,18 +210,18 @@ class WatchingExecution(Execution):
         return None
 
     def follow(self, earlier: "WatchingExecution", runner: Runner) -> None:
-        """Record that the runner has gone on to this attempt."""
+        """Record that the runner has finished ``earlier`` and moved on to this attempt."""
         self.taken_at = self._sent_at = earlier.ended_at
         self._earlier_start = earlier.started_at or earlier._earlier_start
         runner.jobs += 1
 
     def perhaps_ran(self) -> Report:
-        """Report a follower as released, and as started, because nothing proves that it has not."""
+        """Report a follower as released and as started, because nothing proves that it did not start."""
         self.taken_at = self.started_at = clock.monotonic()
         return self._ended(Released())
 
     def read_end(self, runner: Runner) -> Death | None:
-        """Read the messages of an attempt that is over, or return why the runner has to go."""
+        """Read the messages of a finished attempt. On failure, return why the runner must be killed."""
         before: list[messages.Message] = []
         since = clock.monotonic()
         try:
@@ -229,7 +232,7 @@ class WatchingExecution(Execution):
                     return Death(runner.how_it_ended())
                 elif clock.monotonic() - since >= BEGIN_WITHIN:
                     return Death("hung, and was killed")
-            self._handle(message)  # first, because it tells when the handler started
+            self._handle(message)  # before the others, because it has the handler's start time
         except Exception as error:
             return _broken(runner, error)
         finally:
@@ -238,30 +241,36 @@ class WatchingExecution(Execution):
         return None
 
     def see_out(self, runner: Runner, death: Death | None) -> Report:
-        """Watch the last attempt of a batch, unless the runner has to go, and then let go of the runner."""
+        """Watch a batch's last attempt, unless ``death`` is set. Then release or kill the runner."""
         try:
             death = death or self._watch(runner)
         except Exception as error:
             death = _broken(runner, error)
         if death is not None:
             return self._after_death(runner, death)
-        assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
+        assert self._end is not None  # noqa: S101 - ``_watch`` returns None only after this message
         self._read_progress(runner)
-        # A handler that stops on request leaves its programs running, and they would overlap the retry.
+        # A handler that stops on request leaves its subprocesses running, and they would overlap the retry.
         stopped = self.switch.reason is not None or self._has_left_programs(runner)
         if stopped:
             runner.programs.kill()
-        (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
+        if stopped or self._end.spoiled:
+            self._pool.dismiss(runner)
+        else:
+            self._pool.give_back(runner)
         return self.report_of_end()
 
     def _has_left_programs(self, runner: Runner) -> bool:
-        """Whether a failed try has. Its runner goes with them, because it may keep one for later jobs."""
+        """Whether the attempt has failed and left subprocesses running.
+
+        The runner is then dismissed too, because it may have kept one of the subprocesses for later jobs.
+        """
         if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
             return False
         return runner.programs.any_started(since=self._sent_at or 0.0)
 
     def _watch(self, runner: Runner) -> Death | None:
-        """Follow the attempt. Return None at its end, or else why the runner has to go."""
+        """Poll the runner. Return None when the attempt ends, or else why the runner must be killed."""
         while True:
             message = runner.receive()
             self._read_start(runner)
@@ -316,10 +325,10 @@ class WatchingExecution(Execution):
             self.notes.set_progress(progress)
 
     def _mirror_switch(self, runner: Runner) -> StopReason | None:
-        """Bring both switches up to date, and return the reason to stop."""
-        if self.landed:  # repeated at each look, because a heartbeat takes the finished job for a lost one
+        """Synchronize the worker's and the runner's stop switches, and return the reason to stop."""
+        if self.landed:  # repeated at each poll, because a heartbeat mistakes the finished job for a lost one
             self.switch.complete()
-            # The driver's timeout ends with the success, but this handler would keep its slot for ever.
+            # The driver drops the timeout after the success, so the handler could keep its slot forever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
                 self.switch.request_stop(StopReason.TIMEOUT)
         self.switch.safe = runner.page.safe
@@ -331,7 +340,7 @@ class WatchingExecution(Execution):
         self._stopped_at = None if reason is None else self._stopped_at or now
         if reason is StopReason.TIMEOUT and self._task.has_hard_timeout:
             return "reached its time limit"
-        if reason is StopReason.CANCEL and self._task.is_celery:  # which can't see a request to stop
+        if reason is StopReason.CANCEL and self._task.is_celery:  # Celery tasks can't see a stop request
             return "had a cancelled task"
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
@@ -349,7 +358,7 @@ class WatchingExecution(Execution):
 
     def _after_death(self, runner: Runner, death: Death) -> Report:
         runner.kill()
-        # The handler may have begun, committed or ended between the last look and the kill.
+        # The handler may have begun, committed or ended between the last poll and the kill.
         self._read_start(runner)
         with suppress(Exception):
             while self._end is None and (message := runner.channel.receive(0.0)) is not None:
@@ -374,7 +383,7 @@ class WatchingExecution(Execution):
         if death.reason is StopReason.TIMEOUT:
             error = timed_out(self.deadline.timeout, traceback=error.traceback).error
         if self.recorded is not None and not self.landed:
-            return InDoubt(error)  # only the history knows whether the COMMIT has landed
+            return InDoubt(error)  # only the job's history shows whether the COMMIT took effect
         if death.reason is StopReason.TIMEOUT:
             return TimedOut(error)
         if death.reason is None:
@@ -384,7 +393,10 @@ class WatchingExecution(Execution):
         return outcomes.stopped(self)
 
     def report_of_end(self) -> Report:
-        """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
+        """Build the report from the runner's last message.
+
+        The real exception stays in the runner, so logs and signals get a ``FailedInProcess`` instead.
+        """
         end = self._end
         assert end is not None and self.taken_at is not None  # noqa: S101, PT018 - it has run
         self.ended_at = end.ended_at
@@ -399,7 +411,7 @@ class WatchingExecution(Execution):
 
 
 def _broken(runner: Runner, error: Exception) -> Death:
-    """Describe a runner that doesn't read, or whose handler has written to the socket."""
+    """Describe a socket error: the runner has died or stopped reading, or its handler wrote to the socket."""
     return Death(runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed")
 
 

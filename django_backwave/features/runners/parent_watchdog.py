@@ -13,22 +13,21 @@ from django_backwave.system.linux import Life
 from django_backwave.worker import clock
 from django_backwave.worker.database import keepalives
 
-#: Seconds between two checks.
 CHECK_EVERY = 0.25
 
-#: Seconds beyond ``KILL_AFTER`` that the guard leaves to the worker, whose kill also records the stack.
+#: The watchdog waits this much longer than the worker, because the worker's kill also records the stack.
 MARGIN = 1.0
 
 
 class Guard:
-    """Keeps a frozen worker's handler from running on after its lease, beside the job's next attempt."""
+    """Stops a frozen worker's handler from outliving its lease and overlapping the job's next attempt."""
 
     def __init__(self, inheritance: Inheritance, *, is_fork: bool) -> None:
         self._worker, self._stack = inheritance.worker, inheritance.stack
-        self._life = Life(self._worker) if is_fork else None  # a fork's parent is the template
-        # Where no signal can ask for the stack, the worker asks on the page.
+        self._life = Life(self._worker) if is_fork else None  # a forked runner's parent is the fork server
+        # On systems without a signal to request a stack dump, the worker requests it on the shared page.
         self._page = SharedPage(inheritance.page) if system.STACK_SIGNAL is None else None
-        self.switch: StopSwitch | None = None  # the switch of the attempt that runs
+        self.switch: StopSwitch | None = None  # the stop switch of the running attempt
 
     def start(self) -> None:
         """Start the thread. It blocks all signals, so that they reach the handler's thread."""

@@ -1,6 +1,6 @@
 """A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread.
 
-A handler must leave SIGRTMIN+9 and SIGRTMIN+10 alone, or SIGUSR2 on macOS, because the runner uses them.
+A handler must not use SIGRTMIN+9 and SIGRTMIN+10 (on macOS, SIGUSR2), because the runner needs them.
 """
 
 import faulthandler
@@ -65,7 +65,7 @@ def reach_worker(inheritance: Inheritance) -> messages.Channel:
 
 
 class _WorkersConfirmations(reserved.Confirmations):
-    """Asks by a message, and reads the answer on the page."""
+    """Asks the worker to confirm its connections by a message, and reads the answer from the shared page."""
 
     def __init__(self, channel: messages.Channel, page: SharedPage) -> None:
         super().__init__(lambda: channel.send(messages.Connected()))
@@ -76,7 +76,7 @@ class _WorkersConfirmations(reserved.Confirmations):
 
 
 def serve_as_fork(loggers: Loggers, inheritance: Inheritance) -> NoReturn:
-    """Be a runner that the template has forked."""
+    """Run the main loop of a runner that the fork server has forked."""
     serve(inheritance, reach_worker(inheritance), loggers, is_fork=True)
 
 
@@ -85,22 +85,22 @@ def serve(
 ) -> NoReturn:
     """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
-    # are caught and not ignored, because a handler's programs would inherit SIG_IGN.
+    # are caught and not ignored, because a handler's subprocesses would inherit SIG_IGN.
     with signals.caught(lambda *_: None):
         system.become_runner()
-        guard = Guard(inheritance, is_fork=is_fork)
-        guard.start()
+        watchdog = Guard(inheritance, is_fork=is_fork)
+        watchdog.start()
         around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
         _prepare()
         runner_started.send(BackWaveBackend, index=inheritance.number)
         startup_context.remember(owns_process=True)
         memory.freeze_startup_objects()
-        _Loop(inheritance, channel, guard, loggers, around).run()
+        _Loop(inheritance, channel, watchdog, loggers, around).run()
         slot_connections.take_back()
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         channel.close()
-        end_process(0, close_files=not is_fork)  # a fork's files are the worker's
+        end_process(0, close_files=not is_fork)  # a forked runner shares its open files with the worker
 
 
 def _prepare() -> None:
@@ -111,18 +111,18 @@ def _prepare() -> None:
 
 
 class _Loop:
-    """Does for a runner what ``HandlerThreads`` does for a thread."""
+    """Receives attempts from the worker, runs them, and cleans up after each, as a handler thread does."""
 
     def __init__(
         self,
         inheritance: Inheritance,
         channel: messages.Channel,
-        guard: Guard,
+        watchdog: Guard,
         loggers: Loggers,
         around: tuple[hooks.Hook, ...],
     ) -> None:
         self._channel = channel
-        self._guard = guard
+        self._guard = watchdog
         self._loggers = loggers
         self._page = SharedPage(inheritance.page)
         self._stack = inheritance.stack
@@ -176,8 +176,8 @@ class _Loop:
             if order.keeps_logs:
                 execution.log = LogToWorker(job.key, self._channel)
             end = self._attempt(execution)
-            # Take the next permit before the report. After it, the worker may give out those of its next
-            # batch.
+            # Take the next permit before sending the report. After the report, the worker may already be
+            # handing out the permits of its next batch.
             may_go_on = number < last and not (end.spoiled or execution.ends_its_batch)
             goes_on = may_go_on and batch_permits.take(self._permits)
             if number < last and not goes_on:
@@ -189,12 +189,12 @@ class _Loop:
                 return
 
     def _unwind(self, *_: object) -> None:
-        """Raise Stopped in the handler. The runner is doomed, so it kills itself when that has left it."""
+        """Raise Stopped in the handler. A kill is pending, so the runner dies when the handler has exited."""
         if self._unwinds:
             return
         execution, self._unwinds = self._execution, True
         if execution is None or not execution.may_be_interrupted:
-            assert system.STACK_SIGNAL is not None  # noqa: S101 - where there is a signal to unwind
+            assert system.STACK_SIGNAL is not None  # noqa: S101 - every system with UNWIND_SIGNAL has it
             signal.raise_signal(system.STACK_SIGNAL)
             return
         faulthandler.dump_traceback(self._stack, all_threads=False)
@@ -210,7 +210,8 @@ class _Loop:
         name = execution.job.name
         self._guard.switch = execution.switch
         context = startup_context.current.for_job(self._context)
-        # Log handlers and error trackers may query: they come after the roll-back, and before the lending.
+        # Log handlers and error trackers may run queries. So they run after the rollback, but before the
+        # connections are lent to other threads.
         report = self._clean_up.run(execution, context, lend=False)
         self._loggers.restore(lambda: [name])
         error_tracked = context.run(execution.track_error, report)

@@ -1,8 +1,8 @@
-"""A page of memory that a worker shares with its runner: the stop switch, the handler's start and progress.
+"""A memory page shared by a worker and its runner, for the stop switch, the start time and the progress.
 
-Messages would need a thread in the runner, which can't run while the handler keeps the interpreter lock.
-After a long call into C, the handler would find its lease over, though the worker has renewed it.
-A message for the start would wake the worker once more for each job.
+Messages would need a reader thread in the runner, which can't run while the handler holds the GIL. After a
+long call into C, the handler would then see its lease as expired, although the worker has renewed it.
+A message for the start time would also wake the worker one more time per job.
 """
 
 import json
@@ -19,24 +19,32 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.worker import clock
 
-#: Bytes. The longest progress, with every character escaped, takes about 2,500.
+#: The longest progress, with every character escaped, takes about 2,500 bytes.
 SIZE = 4096
 
-# The worker writes the lease's end, a byte for each reason to stop, one each for the shutdown and the kill,
-# and the time of its confirmation. The runner writes the rest.
-_LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
-_LEAVING, _DOOMED, _CONFIRMED_AT = 22, 23, slice(24, 32)
-_SAFE, _STARTED_AT, _PROGRESS = 32, slice(40, 48), 48
+# Offsets of the fields that the worker writes.
+_LEASE_ENDS = slice(0, 8)
+_REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
+_LEAVING = 22  # the worker is shutting down
+_DOOMED = 23
+_CONFIRMED_AT = slice(24, 32)
+
+# Offsets of the fields that the runner writes.
+_SAFE = 32
+_STARTED_AT = slice(40, 48)
+_PROGRESS = 48
+
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
-_ALL_REASONS, _NO_REASONS = tuple(StopReason), bytes(len(StopReason))
+_ALL_REASONS = tuple(StopReason)
+_NO_REASONS = bytes(len(StopReason))
 
 
 class SharedPage:
-    """The page. Each field has one writer, so there is no lock that a killed runner could keep."""
+    """The shared page. Each field has one writer, so no lock is needed, which a killed runner might hold."""
 
     def __init__(self, descriptor: int) -> None:
-        """Map the file of ``descriptor``, which has ``SIZE`` bytes."""
+        """Map the file of ``descriptor``, whose size is ``PAGE_BYTES``."""
         self._memory = mmap.mmap(descriptor, SIZE)
 
     def close(self) -> None:
@@ -79,7 +87,7 @@ class SharedPage:
 
     @property
     def safe(self) -> bool:
-        """``StopSwitch.safe`` in the runner: its handler holds SQLite's write lock."""
+        """Whether the runner's handler holds SQLite's write lock."""
         return bool(self._memory[_SAFE])
 
     @safe.setter
@@ -102,7 +110,7 @@ class SharedPage:
         self._memory[_PROGRESS : _PROGRESS + len(data)] = data
 
     def read_progress(self, job: Claimed) -> Progress | None:
-        """Return this attempt's progress; None if it has none, or the runner is just writing it."""
+        """Return this attempt's progress; None if it has none, or the runner is in the middle of a write."""
         length, checksum = _HEAD.unpack_from(self._memory, _PROGRESS)
         text = self._memory[_PROGRESS + _HEAD.size : _PROGRESS + _HEAD.size + length]
         return Progress(*json.loads(text)) if length and checksum == _checksum(job, text) else None
@@ -114,7 +122,7 @@ def _checksum(job: Claimed, text: bytes) -> int:
 
 
 class MirroredSwitch(StopSwitch):
-    """A handler's switch in a runner. It reads the worker's switch whenever it is asked."""
+    """A handler's stop switch in a runner. Each query first reads the worker's switch from the page."""
 
     def __init__(self, page: SharedPage) -> None:
         self._page: SharedPage | None = page
@@ -122,7 +130,7 @@ class MirroredSwitch(StopSwitch):
         super().__init__(lease_ends=0.0, clock=clock.monotonic)
 
     def detach(self) -> None:
-        """Leave the page to the next attempt. A thread that the handler left behind may still ask."""
+        """Stop using the page, which the next attempt gets. A leftover thread may still use this switch."""
         self._page = None
 
     def complete(self) -> None:
@@ -132,8 +140,8 @@ class MirroredSwitch(StopSwitch):
     def end_if_doomed(self) -> None:
         """Die now if the worker has decided to kill this runner.
 
-        The handler may have caught the signal for its stack, and taken an interrupted call for a finished
-        one.
+        The handler may have caught the signal that requests its stack, and then mistaken an interrupted call
+        for a finished one.
         """
         if (page := self._page) is not None and page.is_doomed:
             system.kill(os.getpid())
@@ -154,7 +162,7 @@ class MirroredSwitch(StopSwitch):
 
     @property
     def lease_lost(self) -> bool:
-        """Whether the lease is lost now. ``reason`` asks this first."""
+        """Whether the lease is lost now. ``reason`` reads this first, which refreshes the switch."""
         self._read()
         return not self._completed and super().lease_lost
 

@@ -1,6 +1,7 @@
-"""Keeps the timers and signal handlers that one job leaves behind from hitting the next.
+"""Keeps the timers and signal handlers that one job leaves behind from affecting the next job.
 
-It runs after each job, so it calls ``_signal``: ``signal`` adds enums, which take over ten times as long.
+This code runs after each job, so it calls ``_signal`` directly: the enum wrappers of ``signal`` take over ten
+times as long.
 """
 
 import _signal  # type: ignore[import-not-found]
@@ -11,7 +12,7 @@ from django_backwave import system
 
 
 class SignalState:
-    """A process's timers, signal handlers and mask before its first job. For the main thread."""
+    """A snapshot of the timers, signal handlers and signal mask before the first job. Main thread only."""
 
     def __init__(self, stack: int | None = None) -> None:
         """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""

@@ -1,6 +1,6 @@
-"""Celery's pool ``solo``: the worker's main thread is its one slot, so that tasks can use signals.
+"""Celery's ``solo`` pool: the worker's main thread is its only slot, so that tasks can use signals.
 
-Another thread does the watching that is otherwise the main thread's.
+A second thread takes over the main thread's usual duty of watching the worker.
 """
 
 import threading
@@ -16,7 +16,7 @@ from django_backwave.worker.worker import CLOSE_WITHIN, Worker
 
 
 def run(worker: Worker, *, leave: Callable[[int], object]) -> int:
-    """Run a worker and return its exit code. If a handler keeps the main thread, ``leave`` must exit."""
+    """Run a worker and return its exit code. ``leave`` must exit the process if a handler doesn't return."""
     runner_started.send(BackWaveBackend, index=0)
     code = worker.run(partial(_serve, worker, leave))
     runner_stopping.send_robust(BackWaveBackend)

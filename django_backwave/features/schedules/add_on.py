@@ -12,7 +12,7 @@ from django_backwave.worker.runtime import Runtime
 class Schedules(AddOn):
     """Runs the scheduler's thread.
 
-    A drain has no scheduler. Nor has a worker of a second database, which would enqueue each job again.
+    A draining worker has no scheduler. Nor has a worker of a second database: it would duplicate each job.
     """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:

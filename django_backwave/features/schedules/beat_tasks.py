@@ -10,7 +10,7 @@ from django_backwave.models import Tag
 
 
 def tasks_sent_by(sender_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Return the id of each sender's task, also if the sender is pruned. Other projects make no query."""
+    """Map each sender job's id, even a pruned one's, to its task's id. No query without ``CELERY_BEAT``."""
     if not (conf.has_celery() and conf.value("CELERY_BEAT")):
         return {}
     tags = Tag.objects.using(using).filter(key=celery.SENDER_TAG).readable()

@@ -1,6 +1,6 @@
-"""Knows which schedules' jobs are being built, so that a key function or hook that hangs stops no other.
+"""Tracks the jobs being built, so that a hanging key function or hook blocks no other schedule.
 
-A thread can't be interrupted. The scheduler leaves it behind, and goes on in a new one.
+A thread can't be interrupted, so the scheduler abandons a hanging thread and continues in a new one.
 """
 
 import sys
@@ -10,16 +10,21 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-#: Seconds after which a build that has not ended makes its schedule fail.
+#: A build that takes longer than this makes its schedule fail.
 HANGS_AFTER = 30.0
 
-#: Each build that is left behind keeps a thread and a connection. One job name may have MOST_OF_A_NAME of
-#: them. With MANY in all it may have only one, and with MOST no job is built any more.
-MOST_OF_A_NAME, MANY, MOST = 4, 16, 50
+#: The most builds in progress for one job name. Each abandoned build keeps a thread and a connection.
+MOST_OF_A_NAME = 4
+
+#: From this many builds in total, each job name may have only one.
+MANY = 16
+
+#: At this many builds in total, no further job is built.
+MOST = 50
 
 
 class StillBuilding(Exception):
-    """Another thread is building this job, or too many like it."""
+    """Another thread is building this schedule's job, or too many builds are in progress."""
 
 
 class KeyOrHookHangs(Exception):
@@ -33,10 +38,10 @@ class _Build(NamedTuple):
 
 
 class Builds:
-    """The builds under way in one worker, by the schedule's id. Safe from any thread."""
+    """The builds in progress in one worker, by schedule id. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float] = float) -> None:
-        """By default no time passes, so that tests don't depend on the machine."""
+        """The default clock always returns 0, so that tests don't depend on the machine's speed."""
         self.monotonic = monotonic
         self._running: dict[str, _Build] = {}
 
@@ -50,7 +55,7 @@ class Builds:
 
     @contextmanager
     def of(self, schedule_id: str, job_name: str) -> Iterator[None]:
-        """Note a build during the block. Raises StillBuilding or KeyOrHookHangs if one is in the way."""
+        """Track a build during the block. Raises StillBuilding or KeyOrHookHangs if others block it."""
         own, running, began = self._running.get(schedule_id), list(self._running.values()), self.monotonic()
         alike = running if len(running) >= MOST else self._alike(job_name)
         if own or len(alike) >= (MOST_OF_A_NAME if len(running) < MANY else 1):

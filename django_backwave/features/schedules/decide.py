@@ -1,31 +1,32 @@
-"""Decides which occurrences a schedule owes (G13). All instants are aware and in UTC."""
+"""Decides which occurrences of a schedule are *owed* a job (G13). All datetimes are aware and in UTC."""
 
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple, Self
 from uuid import UUID
 
-#: An id is one of these and a name, so a stored schedule can never replace a declared one.
-CODE, STORED = "code:", "stored:"
+#: A schedule's id is one of these prefixes plus its name, so a stored one can never replace a declared one.
+CODE = "code:"
+STORED = "stored:"
 
 #: An occurrence that has waited this long is late, and counts as missed.
 LATE = timedelta(minutes=1)
 
-#: A rule whose occurrence nobody takes for this long belongs to code that no longer runs.
+#: If no worker enqueues a rule's occurrence for this long, the rule belongs to code that no longer runs.
 ABANDONED = LATE / 2
 
-#: For so long workers that declare different times each follow their own. Then one time wins.
+#: For this long, workers that declare different rules each follow their own. After that, one rule wins.
 DEPLOY = timedelta(minutes=15)
 
-#: A schedule is retired if an occurrence has waited this long, and there are live workers, but none declares
-#: it.
+#: A schedule is retired if an occurrence has waited this long, and none of the live workers declares it.
 RETIRED_AFTER = timedelta(hours=1)
 
-#: A clock that goes back by more than this was wrong, or is wrong now.
+#: If the clock goes back by more than this, it was wrong before, or is wrong now.
 CLOCK_ERROR = timedelta(days=1)
 
-#: The shortest and the longest wait after a failure.
-FIRST_RETRY, LAST_RETRY = timedelta(seconds=5), timedelta(minutes=5)
+#: The bounds of the wait after a failed enqueue.
+FIRST_RETRY = timedelta(seconds=5)
+LAST_RETRY = timedelta(minutes=5)
 
 #: The ``next_at`` of a paused schedule. Unlike NULL it sorts last on every database.
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)
@@ -42,11 +43,11 @@ class ScheduleRule(ABC):
 
     @abstractmethod
     def after(self, instant: datetime) -> datetime:
-        """Return the first occurrence after an instant."""
+        """Return the first occurrence after a timestamp."""
 
     @abstractmethod
     def before(self, instant: datetime) -> datetime:
-        """Return the last occurrence before an instant."""
+        """Return the last occurrence before a timestamp."""
 
     @abstractmethod
     def explain(self) -> str:
@@ -122,7 +123,7 @@ class Row(NamedTuple):
 
     @property
     def last_change(self) -> datetime:
-        """When it last got a job, or an operator changed it."""
+        """When the schedule last got a job, or was changed by an operator."""
         return max(filter(None, (self.done_until, self.paused_at, self.changed_at)))
 
     @property
@@ -135,33 +136,33 @@ class Row(NamedTuple):
 
     @property
     def has_moved(self) -> bool:
-        """Whether the row ``moved_to`` has taken over from it."""
+        """Whether the row named in ``moved_to`` has replaced this row."""
         return self.is_retired and self.moved_to is not None
 
     def is_disputed(self, at: datetime) -> bool:
-        """Whether workers have declared different times for longer than a deploy takes."""
+        """Whether workers have declared different rules for longer than a deploy takes."""
         return self.disputed_since is not None and at - self.disputed_since >= DEPLOY
 
     def without_failure(self) -> Self:
-        """Return the row without what a failed enqueue writes."""
+        """Return the row with the columns reset that a failed enqueue writes, for comparisons."""
         return self._replace(failed_at=None, error=None, next_at=NEVER)
 
     def restarted(self, rule: ScheduleRule, at: datetime) -> Self:
-        """Return the row after a resume or a new time: nothing before it is made up for."""
+        """Return the row after a resume or a change of rule. Earlier occurrences are not caught up."""
         done = max(self.done_until, at)
         return self._replace(done_until=done, next_at=rule.after(done), failed_at=None, error=None)
 
     def failed(self, error: str, at: datetime) -> Self:
-        """Return the row after a failed enqueue. It waits as long as it has been failing."""
+        """Return the row after a failed enqueue. The retry waits as long as the schedule has been failing."""
         since = self.failed_at or at
         wait = min(max(at - since, FIRST_RETRY), LAST_RETRY)
         return self._replace(failed_at=since, error=error, next_at=at + wait)
 
 
 class Declared(NamedTuple):
-    """The rule in a worker's own code. ``seen_at``: that worker's last successful look, if any.
+    """The rule in a worker's own code. ``seen_at`` is that worker's last successful check of it, if any.
 
-    ``live``: the texts of the rules that live workers declare; None for a release that does not tell.
+    ``live`` has the rule texts that live workers declare, with None for a release that doesn't report them.
     """
 
     rule: ScheduleRule
@@ -178,8 +179,8 @@ def advance(
 ) -> tuple[list[datetime], Row]:
     """Return the occurrences to enqueue, and the row to commit with them.
 
-    During a deploy each version of the code follows its own rule. They share ``done_until``, so no instant
-    gets two jobs. After that all follow the row's rule, as long as a worker lives that declares it.
+    During a deploy, each version of the code follows its own rule. The versions share ``done_until``, so no
+    occurrence gets two jobs. After the deploy all follow the row's rule, while a live worker declares it.
     """
     if own is None:
         return _follow(row, in_force, row.done_until, catch_up, at)
@@ -210,9 +211,9 @@ def _follow(
 def _follow_own(
     row: Row, stored: ScheduleRule, own: Declared, catch_up: int, at: datetime
 ) -> tuple[list[datetime], Row]:
-    """Deal with what a worker's own rule owes. ``next_at`` is left to the version whose rule the row has."""
+    """Collect the occurrences of a worker's own rule. Only workers with the row's rule set ``next_at``."""
     if own.seen_at is None or row.is_disputed(at):
-        # The stored rule first, even if ours is another: a deploy that moves a time must not lose the day.
+        # Apply the stored rule first, even if it differs: a deploy that moves a time must not skip that day.
         owed, after = _enqueue(row, stored, max(row.done_until, row.since), catch_up, at)
         if owed or own.seen_at is None:
             return owed, after

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Origin(NamedTuple):
-    """The module that declares a schedule. ``run`` tells one import or startup from the next."""
+    """The module that declares a schedule. ``run`` identifies the import or startup, to detect a reload."""
 
     module: str
     run: object
@@ -128,7 +128,7 @@ def all_declared() -> dict[str, Schedule]:
 
 
 def declared(using: str | None = None) -> dict[str, Schedule]:
-    """Return the declared schedules of a database, by default the jobs'. Without shards that is all."""
+    """Return the schedules declared for a database, by default the jobs'. Without shards, return all."""
     here = shards.known(using) or jobs_database()
     return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
 
@@ -139,7 +139,7 @@ def declared_rules(using: str | None = None) -> dict[str, ScheduleRule]:
 
 
 def shard_of(name: object) -> str | None:
-    """Return the shard of the declared schedule with a name or id, unless a block names one."""
+    """Return the shard of the declared schedule with this name or id; None inside ``on_shard()``."""
     if conf.chosen.get() or not conf.shards() or not isinstance(name, str):
         return None
     made = all_declared().get(CODE + cleaned(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE))
@@ -175,7 +175,7 @@ def find(name: str, survey: Survey | None = None) -> Status:
 
 
 def _until_moved(status: Status, survey: Survey) -> Status:
-    """Return the schedule of a moved job under its other name, while workers still use that name."""
+    """If a job was renamed, return the status of its schedule under the name that workers actually use."""
     from django_backwave.features.schedules.reads import Condition
 
     if status.row.id not in _declared:
@@ -189,7 +189,7 @@ def _until_moved(status: Status, survey: Survey) -> Status:
 
 
 def declaring(schedule_id: str) -> Schedule | None:
-    """Return this code's schedule that has an id, or had it."""
+    """Return the declared schedule that has this id, or had it before its job was renamed."""
     own = declared()
     return own.get(schedule_id) or next(
         (each for each in own.values() if schedule_id in each.former_ids), None

@@ -34,10 +34,10 @@ from django_backwave.features.schedules.crontab import stored_rule
 from django_backwave.features.schedules.decide import CODE, STORED, Row, ScheduleRule, key_of
 from django_backwave.features.schedules.occurrence import as_annotated
 
-#: Stands for an occurrence when a definition is checked.
+#: A placeholder for the occurrence while a definition is validated.
 _SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
 
-#: The next instant with the same month, day, weekday and week.
+#: The next date after ``_SAMPLE`` with the same month, day, weekday and week number.
 _SAME_CALENDAR = _SAMPLE.replace(year=2028)
 
 
@@ -61,20 +61,21 @@ class Schedule:
 
     @property
     def shard(self) -> str | None:
-        """Where a declared schedule makes its jobs: in the shard that its task names, or the usual database.
+        """The shard of a declared schedule's jobs: the one that its task names, or else the usual database.
 
-        The default is not the first shard: adding or reordering shards would move it, and lose its pause.
+        The default is not the first shard: adding or reordering shards would then move the schedule, and
+        lose its paused state.
         """
         return (self.task.database or conf.usual_database()) if conf.shards() else None
 
     @property
     def one_at_a_time(self) -> bool:
-        """Whether its jobs get the schedule's key. A job with a key of its own keeps that."""
+        """Whether the jobs get the schedule's key, so that they can't overlap. A job's own key is kept."""
         return not self.overlap and self.task.key is None
 
     @property
     def former_ids(self) -> list[str]:
-        """The ids that it had before its job was moved, if it has its job's name."""
+        """The schedule's ids from before its job was renamed, if the schedule is named after its job."""
         return [CODE + each for each in self.task.aliases] if self.id == CODE + self.task.job_name else []
 
     def upcoming(self, count: int = 5) -> list[datetime]:
@@ -96,7 +97,8 @@ class Schedule:
             seconds = task.expires
             expires = occurrence + timedelta(seconds=seconds) if isinstance(seconds, float | int) else None
             if expires is None or expires > at:
-                # Tags that no longer fit make an unroutable job, unless a key or a lane needs their values.
+                # Decode the arguments only if a key or a lane needs them. Otherwise type tags that no longer
+                # fit make an unroutable job, instead of failing the schedule.
                 needs_values = self.task.key or task.limit or task.turns or task.sequence
                 args, kwargs = self._values(occurrence) if needs_values else ([], {})
                 intent = keys.intent_of(task, args, kwargs)
@@ -112,7 +114,7 @@ class Schedule:
         return jobs
 
     def _own_key(self) -> str:
-        """Return the key of its jobs. A former name's key is used while an unfinished job has that."""
+        """Return the key for the jobs. A former name's key is used while an unfinished job still has it."""
         from django_backwave.store.reads import generations  # this module may load before the models
 
         former = map(key_of, self.former_ids)
@@ -127,7 +129,7 @@ class Schedule:
         return {**self.kwargs, parameter: system.strftime(local, pattern) if pattern else local.isoformat()}
 
     def _kwargs_as_annotated(self, occurrence: datetime) -> Mapping[str, Any]:
-        """Return what the handler gets. Keys and lanes are made of ``_kwargs``, so they keep its format."""
+        """Return the handler's kwargs. Keys and lanes use ``_occurrence_kwargs``, which keeps the string."""
         kwargs = self._kwargs(occurrence)
         if self.occurrence is None:
             return kwargs
@@ -137,12 +139,12 @@ class Schedule:
 
     @property
     def call(self) -> Call:
-        """Its arguments as they are stored, once it is ``checked``."""
+        """The arguments in their stored form. Valid only after ``validate_schedule``."""
         args, kwargs = list(self.args), dict(self.kwargs)
         return Call(args, kwargs, has_tags([args, kwargs]))
 
     def _values(self, occurrence: datetime) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return an occurrence's arguments with values in place of tags. Raises InvalidArguments."""
+        """Return an occurrence's arguments with their type tags decoded. Raises InvalidArguments."""
         call = rebuilt(self.task, self.call._replace(kwargs=dict(self._kwargs(occurrence))))
         return call.args, call.kwargs
 
@@ -158,7 +160,7 @@ class Schedule:
 
     @classmethod
     def from_row(cls, row: Row) -> Schedule:
-        """Return a stored schedule. Arguments that no longer fit make an unroutable job, like any old one."""
+        """Return a stored schedule. Outdated arguments raise nothing here; they make the job unroutable."""
         task, call = storable(row.job_name or ""), call_of(row)
         return cls(
             id=row.id,
@@ -185,7 +187,7 @@ def call_of(row: Row) -> dict[str, Any]:
 
 
 def storable_names() -> list[str]:
-    """Return the job names that a stored schedule may run: all that code registers, except our own."""
+    """Return the job names that a stored schedule may run: all registered ones, except built-in jobs."""
     discovery.discover_if_possible()
     tasks = registry.tasks()
     return [task.job_name for task in tasks if not task.module_path.startswith("django_backwave.")]
@@ -210,7 +212,7 @@ def next_times(rule: ScheduleRule, count: int) -> list[datetime]:
 
 
 def task_to_schedule(task: AnyTask) -> BackWaveTask:
-    """Return a task as ours. Raises InvalidSchedule for anything else."""
+    """Return a task as a ``BackWaveTask``. Raises InvalidSchedule for anything that is not a task."""
     if not isinstance(task, Task):
         raise InvalidSchedule(f"A schedule needs a job, got {shown(task)}. Decorate the function with @job.")
     return adopt(task)
@@ -218,7 +220,7 @@ def task_to_schedule(task: AnyTask) -> BackWaveTask:
 
 @contextmanager
 def naming(name: object) -> Iterator[None]:
-    """Put a schedule's name into the refusals of a block."""
+    """Re-raise an InvalidJob from the block as an InvalidSchedule that names the schedule."""
     try:
         yield
     except InvalidJob as error:
@@ -260,7 +262,7 @@ def sharded_rows(schedule: Schedule) -> list[Model]:
 
 
 def check_shard(schedule: Schedule, using: str | None) -> None:
-    """Refuse or warn if the jobs of a checked schedule would run in another shard than its instances'."""
+    """Raise or warn if a validated schedule's jobs would run in another shard than its model arguments."""
     if using and (rows := sharded_rows(schedule)):
         shard_choice.check_rows(schedule.task, rows, using)
 
@@ -345,10 +347,11 @@ def repeated_key(schedule: Schedule) -> str | None:
 
 
 def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
-    """Yield a rule's first occurrences, and then some hours, days, months and years apart."""
-    steps = (
-        [timedelta()] * 100 + [timedelta(hours=1)] * 30 + [timedelta(days=1)] * 35 + [timedelta(days=29)] * 14
-    )
+    """Yield a rule's first occurrences, followed by ones that are hours, days, months and years apart."""
+    steps = [timedelta()] * 100
+    steps += [timedelta(hours=1)] * 30
+    steps += [timedelta(days=1)] * 35
+    steps += [timedelta(days=29)] * 14
     at = _SAMPLE
     for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
         yield (at := rule.after(at + step))

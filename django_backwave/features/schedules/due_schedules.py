@@ -1,7 +1,7 @@
-"""One worker's looks at the schedules: find what is due, build the jobs, and commit them.
+"""One worker's polling of the schedules: find what is due, build the jobs, and commit them.
 
-It has no thread and no clock of its own, so ``run_schedules()`` and the simulator use it too. Jobs are built
-before the transaction, because a key function or a hook may be slow, or fail in the database.
+This module has no thread or clock of its own, so ``run_schedules()`` and the simulator use it too. Jobs are
+built before the transaction, because a key function or a hook may be slow, or cause a database error.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -33,31 +33,38 @@ from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database import clock, errors
 from django_backwave.store.reads import lookups
 
-#: A transaction takes this many schedules, and no further one after so many jobs, characters or seconds.
-SLICE, SLICE_JOBS, SLICE_TEXT, SLICE_SECONDS = 100, 1000, 2**20, 0.5
+#: The most schedules in one transaction.
+SLICE = 100
 
-#: The wait before the next look at a schedule that somebody else had locked.
+#: A transaction takes no further schedule after this many jobs, characters of arguments, or seconds.
+SLICE_JOBS = 1000
+SLICE_TEXT = 2**20
+SLICE_SECONDS = 0.5
+
+#: The wait before the next check of a schedule that another transaction had locked.
 AGAIN = timedelta(seconds=0.5)
 
-#: The same wait for a schedule that workers disagree about, and for one that they still know by a former
-#: name.
-WHILE_DISPUTED, WHILE_MOVING = timedelta(minutes=1), timedelta(seconds=5)
+#: The wait before the next check of a schedule whose rule workers disagree about.
+WHILE_DISPUTED = timedelta(minutes=1)
+
+#: The wait before the next check of a schedule that other workers still know by a former name.
+WHILE_MOVING = timedelta(seconds=5)
 
 
 @dataclass
 class Look:
-    """What one look did. ``rest``: the seconds until more is due, None if there is no schedule at all."""
+    """What one poll did. ``next_due_in`` is in seconds, and is None if there are no schedules at all."""
 
     rest: float | None = 0.0
     dealt: list[Dealt] = field(default_factory=list)
     failures: dict[str, BaseException] = field(default_factory=dict)
     rewound: int = 0
-    # By id, the rule that has won over this worker's; it is logged once.
+    # Schedule id -> the rule that has won over this worker's. Each is reported only once.
     outvoted: dict[str, str] = field(default_factory=dict)
 
 
 class Timetable:
-    """Remembers when each declared schedule is due, so an idle look asks no rule."""
+    """Polls for due schedules. It caches each declared one's due time, so an idle poll evaluates no rule."""
 
     def __init__(
         self,
@@ -72,26 +79,27 @@ class Timetable:
         """Serve the declared schedules and the stored ones of registered jobs, or ``only`` some ids."""
         self._declared = {id: each for id, each in declared.items() if only is None or id in only}
         self._using, self._only, self._random, self._writing = using, only, random, writing
-        self._at = NEVER  # the database's time at the latest look
-        self._due: dict[str, datetime] = {}  # when each declared one needs a look
-        self._seen: dict[str, datetime] = {}  # when each declared one last owed nothing more
-        self._put_off: dict[str, datetime] = {}  # until when each schedule is put off
-        self._suspects: dict[str, datetime] = {}  # when their transaction failed; each now goes alone
-        self._outvoted: dict[str, str] = {}  # the rule that has won over each declared one
-        self._workers: list[Worker] | None = None  # the live ones, if this look has read them
+        self._at = NEVER  # the database's time at the latest poll
+        self._due: dict[str, datetime] = {}  # when each declared schedule must next be checked
+        self._seen: dict[str, datetime] = {}  # when each declared schedule was last fully caught up
+        self._put_off: dict[str, datetime] = {}
+        self._suspects: dict[str, datetime] = {}  # when a schedule's transaction failed; it is retried alone
+        self._outvoted: dict[str, str] = {}  # the rule that has won over each declared schedule's
+        self._workers: list[Worker] | None = None  # the live workers, if this poll has read them
         self._builds = builds or Builds()
 
     def successor(self) -> Self:
-        """Return a timetable that goes on in another thread. This one must make no further look."""
+        """Return a copy that continues in another thread. The original must not poll again."""
         other = copy(self)
         other._due, other._seen, other._put_off = dict(self._due), dict(self._seen), dict(self._put_off)
         other._suspects = dict(self._suspects)
         return other
 
     def retire(self, *, is_new: bool = False) -> list[str]:
-        """Note the schedules that no code has any more, and return those.
+        """Retire the schedules that no live worker declares any more, and return their ids.
 
-        A worker that ``is_new`` may be the first after an outage, unless others have run before it.
+        A worker that ``is_new`` may be the first one up after an outage. So it retires nothing, unless other
+        workers have run recently.
         """
         self._workers = None
         untaken = [id for id in schedule_moves.untaken(using=self._using) if id not in self._declared]
@@ -103,7 +111,7 @@ class Timetable:
             return schedule_moves.retire(gone, using=self._using)
 
     def look(self) -> Look:
-        """Deal with one slice of what is due. Raises only errors that concern the whole database."""
+        """Process one batch of due schedules. Raises only errors that concern the whole database."""
         ids, names = (list(self._declared), registry.names()) if self._only is None else (self._only, [])
         served = store.served(ids, names, without=list(self._put_off), using=self._using)
         found = store.first_due(served)
@@ -123,20 +131,22 @@ class Timetable:
         return self._deal_with(self._slice(ready))
 
     def _start(self, at: datetime) -> Look:
-        """Begin with an empty memory: at the first look, and after the clock has gone far back."""
+        """Reset all cached state: at the first poll, and after the clock has gone far back."""
         rewound = store.rewind(at, using=self._using)
         self._at, self._seen, self._put_off = at, {}, {}
         self._due = dict.fromkeys(self._declared, at - CLOCK_ERROR)
         return Look(rewound=rewound)
 
     def _slice(self, ready: set[str]) -> list[str]:
-        """Choose at random, so that workers share the work. Declared schedules come first."""
+        """Choose a batch at random, so that workers share the work. Declared schedules come first."""
         ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
         sound = [id for id in ids if id not in self._suspects]
         return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
 
     def _deal_with(self, ids: list[str]) -> Look:
-        look, moves, jobs, text, self._workers = Look(), list[Move](), 0, 0, None
+        look, moves = Look(), list[Move]()
+        jobs = text = 0
+        self._workers = None
         until = self._builds.monotonic() + SLICE_SECONDS
         for row in self._read(ids):
             own = self._own(row, look)
@@ -173,17 +183,17 @@ class Timetable:
         return rows
 
     def _live(self, schedule_id: str) -> frozenset[str | None]:
-        """Return the times that live workers declare for a schedule."""
+        """Return the texts of the rules that live workers declare for a schedule."""
         if self._workers is None:
             self._workers = lookups.live_workers(using=self._using)
         declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
         return frozenset(each.rule_of(schedule_id) for each in declaring)
 
     def _is_moving(self, schedule_id: str, own: Row | None) -> bool:
-        """Whether a declared schedule has last run under another name. If so, take over for the next look.
+        """Whether a declared schedule last ran under another name. If so, try to take over that name's row.
 
-        As long as live workers declare that name, only they enqueue. Otherwise each occurrence would get two
-        jobs.
+        While live workers still declare the other name, only those workers enqueue. Otherwise each occurrence
+        would get two jobs.
         """
         if schedule_id not in self._declared:
             return False
@@ -199,7 +209,7 @@ class Timetable:
         return True
 
     def _own(self, row: Row, look: Look) -> Declared | None:
-        """Return what this worker's code says of a row."""
+        """Return the rule that this worker's code declares for a row, if any."""
         if row.id not in self._declared:
             return None
         own = Declared(self._declared[row.id].rule, self._seen.get(row.id))
@@ -212,18 +222,15 @@ class Timetable:
     def _plan(self, row: Row, own: Declared | None) -> Move:
         schedule = self._declared[row.id] if own else Schedule.from_row(row)
         in_force = _in_force(row, schedule)
-        if own and in_force.text != row.in_force:  # nobody can follow a rule that can't be read
+        if own and in_force.text != row.in_force:  # the row's rule is unreadable, so no worker follows it
             own = own._replace(live=frozenset())
         owed, after = advance(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
         if not owed:
             return Move(row, after, {})
         follows_row = own is None or row.override or own.yields_to(row, self._at)
         with self._builds.of(row.id, schedule.task.job_name):
-            return Move(
-                row,
-                after,
-                (replace(schedule, rule=in_force) if follows_row else schedule).jobs_for(owed, self._at),
-            )
+            effective = replace(schedule, rule=in_force) if follows_row else schedule
+            return Move(row, after, effective.jobs_for(owed, self._at))
 
     def _failure(self, row: Row, error: BaseException, look: Look) -> Move:
         look.failures[row.id] = error
@@ -269,7 +276,7 @@ class Timetable:
 
 
 def _in_force(row: Row, schedule: Schedule) -> ScheduleRule:
-    """Return the row's rule. Code's own replaces one that can't be read, but never an override."""
+    """Return the row's rule. If it is unreadable and not an override, return the rule in the code."""
     if row.override:
         return stored_rule(row.override)
     with suppress(InvalidSchedule):

@@ -10,9 +10,10 @@ from django_backwave.client.jobs import BackWaveTask
 
 
 def as_annotated(task: BackWaveTask, parameter: str, text: str, local: datetime) -> str | date:
-    """Return the value for an occurrence's formatted ``text``. ``local``: the occurrence in its zone.
+    """Convert an occurrence's formatted ``text`` to the parameter's type. ``local`` is it in its time zone.
 
-    The text stays for Django's ``@task``, which takes only JSON, and behind a decorator, which may parse it.
+    The string is kept for Django's ``@task``, which takes only JSON, and for a decorated handler, whose
+    decorator may parse it.
     """
     shape = None if task.json_only or not reads_rows(task) else shapes_of(task).get(parameter)
     if shape is None or shape.kinds not in ({date}, {datetime}):
@@ -28,7 +29,7 @@ def as_annotated(task: BackWaveTask, parameter: str, text: str, local: datetime)
 
 
 def _parsed(text: str, local: datetime) -> datetime:
-    """A format such as ``%Y-%m-01`` means another time than the occurrence's own."""
+    """Return the time that the text names. With a format such as ``%Y-%m-01``, that is not ``local``."""
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Reads how schedules are doing, for the admin, the status command, the doctor and ``why``."""
+"""Reads the status of schedules, for the admin, the status command, the doctor and ``why()``."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -34,15 +34,17 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.pauses import MOST_NAMED
 
-#: The most stored schedules that a status lists of each kind, and the most that are searched for unknown or
-#: blocking jobs.
-MOST_STORED, MOST_SEARCHED = 100, 10_000
+#: The most stored schedules of each kind that a status report lists.
+MOST_STORED = 100
+
+#: The most stored schedules that are searched for unknown or blocking jobs.
+MOST_SEARCHED = 10_000
 
 type ReasonsOfJob = Callable[..., Iterable[Reason]]
 
 
 class Condition(StrEnum):
-    """How a schedule is doing. The first that applies counts."""
+    """A schedule's health. The first member that applies is used."""
 
     RETIRED = "not in this code"
     UNSEEN = "seen by no worker"
@@ -57,7 +59,7 @@ class Condition(StrEnum):
 
 
 class LastJob(NamedTuple):
-    """The job that a schedule's last occurrence got, or that stood in its way."""
+    """The job of a schedule's last occurrence, or the job that blocked that occurrence."""
 
     pk: UUID
     state: int
@@ -68,7 +70,7 @@ class LastJob(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """One schedule. ``late_by``: the seconds for which an occurrence has been waiting."""
+    """The status of one schedule. ``late_by`` is the seconds for which an occurrence has been waiting."""
 
     row: Row
     condition: Condition
@@ -81,14 +83,14 @@ class Status:
 
     @property
     def working_job(self) -> LastJob | None:
-        """The job that does the last occurrence's work, and so says whether that has succeeded."""
+        """The job that does the last occurrence's real work, and whose state shows whether it succeeded."""
         if self.last_job and self.last_job.state != SUCCEEDED:
             return self.last_job
         return self.sent_task or self.last_job
 
     @property
     def last_at(self) -> datetime | None:
-        """The last occurrence that got a job. If it was skipped, when the job in its way was enqueued."""
+        """The last occurrence that got a job. If it was skipped, when the blocking job was enqueued."""
         row, job = self.row, self.last_job
         if row.last_at is None or row.job_id is None:
             return row.last_at
@@ -99,7 +101,7 @@ class Status:
 
     @property
     def blocked_for(self) -> float:
-        """The seconds since the first occurrence that was skipped for a job which is still unfinished."""
+        """The seconds since the first occurrence that was skipped because of a still unfinished job."""
         row, job = self.row, self.last_job
         if not (self.is_active and job and job.state in UNFINISHED and row.last_at):
             return 0.0
@@ -112,7 +114,7 @@ class Status:
 
     @property
     def is_active(self) -> bool:
-        """Whether it should make jobs."""
+        """Whether the schedule should be making jobs: it is neither retired nor paused."""
         return self.condition not in (Condition.RETIRED, Condition.PAUSED)
 
     @property
@@ -130,38 +132,38 @@ class Status:
         return []
 
     def lateness(self) -> Reason:
-        """Say since when it has been failing, or due."""
+        """Return the reason that says for how long the schedule has been failing or overdue."""
         if self.condition is Condition.FAILING:
             return reason("schedule-failing", name=self.row.name, error=self.row.error, seconds=self.late_by)
         return reason("schedule-late", name=self.row.name, seconds=self.late_by)
 
     def blockage(self) -> Reason:
-        """Say for how long it has been skipping occurrences."""
+        """Return the reason that says for how long the schedule has been skipping occurrences."""
         return reason(
             "schedule-blocked/long", name=self.row.name, job=str(self.row.job_id), seconds=self.blocked_for
         )
 
     def pause(self) -> Reason:
-        """Say for how long it has been paused."""
+        """Return the reason that says for how long the schedule has been paused."""
         row = self.row
         wording = "schedule-paused/by" if row.paused_by else "schedule-paused"
         seconds = seconds_between(row.paused_at or self.at, self.at)
         return reason(wording, name=row.name, actor=row.paused_by or None, seconds=seconds)
 
     def dispute(self) -> Reason:
-        """Say that workers declare different times."""
+        """Return the reason that says that workers declare different rules."""
         return reason(
             "schedule-disputed", name=self.row.name, rule=self.row.rule, others=list(self.other_times)
         )
 
     def unserved(self) -> Reason:
-        """Say that no live worker can enqueue it."""
+        """Return the reason that says that no live worker can enqueue the schedule's job."""
         wording = "schedule-unserved/stored" if self.row.is_stored else "schedule-unserved"
         return reason(wording, name=self.row.name, job_name=self.row.job_name)
 
 
 class Survey:
-    """The schedules at one instant. ``declared``: the rules of this process's code, by id."""
+    """Reads the schedules' statuses at one moment. ``declared`` has this process's rules, by id."""
 
     def __init__(
         self, declared: Mapping[str, ScheduleRule], *, using: str, now: datetime | None = None
@@ -170,7 +172,7 @@ class Survey:
         self._rows = Schedule.objects.using(using).readable()
 
     def find(self, ids: list[str]) -> list[Status]:
-        """Return those of the schedules that have a row or are declared."""
+        """Return the status of each of these ids that has a row or is declared."""
         return self._statuses(rows_of(by_ids(ids, using=self._using)), ids)
 
     def page(self, *, after: str, search: str, size: int) -> list[Status]:
@@ -182,7 +184,7 @@ class Survey:
         return self._statuses(rows_of(rows.filter(pk__gt=after)[:size]), ids)[:size]
 
     def most_urgent(self) -> list[Status]:
-        """Return all of code's schedules, the stored ones that come due first, and those in trouble."""
+        """Return all declared schedules, the stored ones that are due first, and those with problems."""
         stored = self._rows.filter(job_name__isnull=False).order_by(by_instant("next_at"))
         rows = rows_of(stored[:MOST_STORED])
         for part in self._in_trouble(stored) if len(rows) == MOST_STORED else ():
@@ -191,7 +193,7 @@ class Survey:
         return self._statuses(list({row.id: row for row in rows}.values()), list(self._declared))
 
     def _in_trouble(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
-        """Yield failing ones, paused ones, and of those that come due first all whose job is in trouble."""
+        """Yield queries for failing and paused schedules, and for those with an unknown or blocking job."""
         yield stored.filter(failed_at__isnull=False).order_by(by_instant("failed_at"))
         yield stored.filter(next_at__gte=NEVER).order_by("paused_at")
         ends = stored.values_list("next_at", flat=True)[MOST_SEARCHED : MOST_SEARCHED + 1]
@@ -203,7 +205,7 @@ class Survey:
         yield first.alias(blocker=Subquery(jobs)).filter(blocker__isnull=False)
 
     def reasons(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
-        """Say why a schedule makes no job now. ``of_job`` explains a job that is in its way."""
+        """Yield why a schedule makes no job now. ``of_job`` explains a job that blocks the schedule."""
         row = status.row
         if row.paused_at:
             yield status.pause()
@@ -248,13 +250,13 @@ class Survey:
 
     @cached_property
     def _served(self) -> tuple[set[str], set[str]]:
-        """The declared ids and the job names of the live workers that look at schedules."""
+        """The schedule ids and job names known to the live workers that run a scheduler."""
         keepers = [each for each in self._workers if each.schedules is not None]
         ids = {id for each in keepers for id in each.schedules}
         return ids, {name for each in keepers for name in each.names}
 
     def _statuses(self, rows: list[Row], ids: list[str]) -> list[Status]:
-        """Judge rows, and add the declared schedules among the ids that have none."""
+        """Return the status of each row, and of each declared schedule in ``ids`` that has no row yet."""
         jobs = (
             Job.objects.using(self._using).only(*LastJob._fields[1:]).readable().values_list(*LastJob._fields)
         )
@@ -267,7 +269,7 @@ class Survey:
             row.id: self._status(row, last.get(row.job_id), seen=True, sent_task=sent.get(row.job_id))
             for row in rows
         }
-        # No other database ever gets their rows.
+        # Declared schedules only ever get rows in the jobs' database or in a shard.
         if self._using == jobs_database() or shards.known(self._using):
             for id in (self._declared.keys() & ids) - found.keys():
                 found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)

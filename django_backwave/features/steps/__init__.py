@@ -1,13 +1,16 @@
-"""Steps: a handler goes on where it stopped, sleeps, and waits for events (G19). See docs/workflows.md.
+"""Steps let a handler resume where it stopped, sleep, and wait for events (G19). See docs/workflows.md.
 
-- ``step_runner.py`` implements ``context.step()``, ``sleep()`` and ``receive()`` for one attempt. It replays what is
-  done, and leaves the rest to ``function_runner.py`` and ``waits.py``; ``attempt_state.py`` has what the three share.
-  ``marks.py`` reads and writes that attempt's marks, and ``caught_errors.py`` reports a failure that it has caught.
-  ``values.py`` stores results, ``call_fingerprints.py`` compares arguments, ``compensation.py`` guards recorded failures, and
-  ``deleted_arguments.py`` knows the rows that steps have deleted.
-- ``events.py`` has ``send_event()``, ``event_targets.py`` finds its job, and ``add_on.py`` makes a worker's sweep
-  wake the jobs that have events.
+- ``step_runner.py`` implements ``context.step()``, ``sleep()`` and ``receive()`` for one attempt. It replays
+  finished steps, and passes new ones to ``function_runner.py`` and ``waits.py``. ``attempt_state.py`` has the
+  state that these three share.
+- ``marks.py`` reads and writes the attempt's marks, and ``values.py`` encodes the results.
+  ``caught_errors.py`` reports a step's failure that the handler has caught.
+- Three modules keep a replay safe: ``call_fingerprints.py`` compares the arguments of steps in loops,
+  ``compensation.py`` keeps a job on the branch that a failure led to, and ``deleted_arguments.py`` tracks the
+  rows that steps have deleted.
+- ``events.py`` has ``send_event()``, helped by ``event_targets.py`` and ``competing_events.py``.
+  ``add_on.py`` makes a worker's sweep wake the jobs that have events.
 - ``store/`` has all writes. ``reads.py`` serves ``why()`` and the admin, and ``states.py`` a job's result.
 
-The record of a step is in ``core/steps.py``, because the models need it.
+``StepRecord`` is in ``core/steps.py``, because the models need it.
 """

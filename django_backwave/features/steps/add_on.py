@@ -1,4 +1,4 @@
-"""Makes a worker's sweep wake the jobs whose events have come."""
+"""Makes a worker's sweep wake the jobs whose events have arrived."""
 
 from django_backwave.features.steps.store.events import Sweeper, unswept
 from django_backwave.worker.add_on import AddOn, Swept
@@ -15,5 +15,5 @@ class Events(AddOn):
         self.sweeps_for = unswept
 
     def sweep(self) -> Swept:
-        """Look at one slice of events."""
+        """Wake the jobs of one batch of events."""
         return Swept(*self._sweeper.sweep(using=self.runtime.using))

@@ -1,8 +1,8 @@
-"""What all steps of one attempt share: their marks, and the way in which one of them ends the attempt.
+"""The state that all steps of one attempt share: their marks, and how a step ends the attempt.
 
-Only a result or StepFailed reaches the handler. Anything else that happens in a step ends the attempt, and
-the handler is left by Suspended. Catching that changes nothing: no further step runs, and the attempt ends in
-the same way.
+A step gives the handler only a result or StepFailed. Anything else that happens in a step ends the attempt,
+and Suspended is raised to leave the handler. Catching Suspended changes nothing: no further step runs, and
+the attempt ends in the same way.
 """
 
 import asyncio
@@ -47,18 +47,18 @@ class Ending(NamedTuple):
 
 
 class Course:
-    """How far an attempt has come in its steps."""
+    """One attempt's progress through its steps."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
         self.attempt, self.task = attempt, task
         self.marks = StepMarks(attempt)
-        self.inside: str | None = None  # the step that is under way
-        self.coroutine: asyncio.Task[Any] | None = None  # the task of an async handler
+        self.inside: str | None = None  # the name of the step that is running
+        self.coroutine: asyncio.Task[Any] | None = None  # set if the handler is async
         self.ending: Ending | None = None
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Surround our own statements. Their errors are no step's failure, whatever ``retry_on`` says."""
+        """Wrap BackWave's own queries. Their errors never count as a step's failure, despite ``retry_on``."""
         try:
             yield
         except LeaseGone:
@@ -73,26 +73,26 @@ class Course:
             self.end(again)
 
     def refuse(self, text: str) -> NoReturn:
-        """Dead-letter the job for a misused step."""
+        """Dead-letter the job because it has misused a step."""
         self.end(InvalidStep(text))
 
     def hold_back(self, why: str) -> NoReturn:
-        """Leave the job to other code. ``why`` continues "it has recorded the step"."""
+        """Leave the job to another version of the code. ``why`` completes "it has recorded the step ..."."""
         self.end(Snooze(1), Unroutable(storable(HELD_BACK_CAUSE + why)))
 
     def end(self, error: BaseException, outcome: Outcome | None = None) -> NoReturn:
-        """Leave the handler. The first ending counts."""
+        """Leave the handler by raising Suspended. If this is called again, the first ending counts."""
         if self.ending is None:
             self.ending = Ending(error, outcome)
         raise Suspended from None
 
 
 def with_result(step: StepRecord, text: str) -> StepRecord:
-    """Return a step as done, with a result as it is stored."""
+    """Return a step marked as done, with an encoded result."""
     return (step.noting(typed=True) if values.is_typed(text) else step)._replace(done=True, result=text)
 
 
 def note(error: BaseException, text: str) -> None:
     """Add a line to the traceback of an error."""
-    with suppress(AttributeError, TypeError):  # a frozen dataclass may be an exception
+    with suppress(AttributeError, TypeError):  # the exception may be a frozen dataclass
         error.add_note(text)

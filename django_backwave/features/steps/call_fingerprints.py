@@ -1,8 +1,9 @@
-"""Notices that an item of a loop has moved to another step's number, by short hashes in the steps' marks.
+"""Detects that a loop's item has moved to another numbered step, using short hashes in the steps' marks.
 
-Only what is the same in each attempt counts: a row by its primary key, and text, integers and the like. Of a
-lambda only the rows count, because its other variables may change for good reasons. A suffix that counts from
-0 is no primary key, so there the attributes of objects count too, and a lambda's lists.
+Only values that are the same in every attempt are hashed: model instances by their primary keys, strings,
+integers and the like. Of the variables that a lambda captures, only model instances are hashed, because the
+others may legitimately change. A suffix that counts from 0 can't be a primary key. For such steps (``deep``),
+the attributes of objects and a lambda's captured lists are searched too.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,11 +22,13 @@ from django.db.models import Model
 
 from django_backwave.core.steps import StepRecord, word_of
 
-#: The most hashes of one step, the most values in one hash, and the depth to which a value is looked into.
-_MOST, _MOST_PARTS, _DEEPEST = 12, 2000, 3
+_MOST = 12  # hashes per step
+_MOST_PARTS = 2000  # values per hash
+_DEEPEST = 3  # levels of nested values
 
-#: The first letter of a hash.
-_ROW, _VALUE = "r", "v"
+#: The first letter of a hash says whether it was made of model instances or of other values.
+_ROW = "r"
+_VALUE = "v"
 
 
 def fingerprint(
@@ -42,7 +45,7 @@ def fingerprint(
 
 
 def is_counted(name: str, known: Collection[str], *, first: int) -> bool:
-    """Whether a step's suffix is a number in a row that has begun with ``first``."""
+    """Whether a step's suffix is a number in a series of steps that began with the suffix ``first``."""
     word, _, suffix = name.partition(":")
     return suffix.isdecimal() and (suffix == str(first) or f"{word}:{first}" in known)
 
@@ -64,7 +67,7 @@ def _hashed(job_id: UUID, value: Any, deep: bool) -> str:
 
 
 def _parts(value: Any, depth: int, deep: bool) -> Iterator[str]:
-    kind = type(value)  # and not isinstance, which would evaluate a lazy object
+    kind = type(value)  # isinstance would evaluate a lazy object
     if issubclass(kind, Model):
         if value.pk is not None and not value._state.adding:
             yield f"{_ROW}{value._meta.concrete_model._meta.label}:{value.pk}"
@@ -89,25 +92,26 @@ def _inside(value: Any, deep: bool) -> Iterable[Any]:
 
 
 class Moves:
-    """Follows the numbered steps of one attempt.
+    """Compares the arguments of one attempt's numbered steps with those that earlier attempts recorded.
 
-    A number may also be a round, whose arguments rightly change. Then the old step and the new one get the
-    same. So an item has only moved if a finished step gets it, and the step that had it no longer does.
+    The number may also count rounds, whose arguments legitimately change between attempts. In that case an
+    old step and a new step get the same arguments. So an item has only moved if a finished step now gets it,
+    and the step that had it before no longer does.
     """
 
     def __init__(self, known: Mapping[str, StepRecord]) -> None:
         self._known = known
-        self._met: dict[str, list[str]] = {}  # the item of each step in this attempt
-        self._taken: dict[str, str] = {}  # for a step that is still to come, the one that has got its item
+        self._met: dict[str, list[str]] = {}  # step name -> its item in this attempt
+        self._taken: dict[str, str] = {}  # a step not yet reached -> the step that now has its item
 
     def meet(self, step: StepRecord, call: Sequence[str]) -> str | None:
-        """Note a step's arguments. If an item has moved, return the finished step that has got it."""
+        """Record a step's arguments. If an item has moved, return the finished step that now has it."""
         item = self._met[step.name] = _item(call)
         if (taker := self._taken.pop(step.name, None)) and self._met[taker] != item:
             return taker
         if not (step.done and item and _had(step) not in ([], item)):
             return None
-        # From 1, the suffix may be a primary key, and two rows may well swap a value.
+        # A suffix that starts at 1 may be a primary key, and two rows may legitimately swap a value.
         if not (item[0].startswith(_ROW) or is_counted(step.name, self._known, first=0)):
             return None
         loop = (each for each in self._known.values() if word_of(each.name) == word_of(step.name))
@@ -119,7 +123,7 @@ class Moves:
         return None
 
     def skipping(self) -> str | None:
-        """Return a finished step that has got the item of an unfinished one, which the loop has not met."""
+        """Return a finished step that now has the item of an unfinished step, which the loop would skip."""
         return next((taker for name, taker in self._taken.items() if not self._known[name].done), None)
 
 

@@ -1,4 +1,4 @@
-"""Finds the error of a step's last try, and tells the log, the trace and error trackers of a caught one."""
+"""Reconstructs a step's last error, and reports caught errors to the log, the trace and error trackers."""
 
 from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
 from django_backwave.client.notes import Notes
@@ -16,7 +16,7 @@ _LINE = "action=step_failed job=%s name=%s step=%s: the handler has caught StepF
 
 
 def last_failure(attempt: AttemptState) -> Exception:
-    """Return the error of a step's last try, which has ended its attempt before it could be recorded."""
+    """Rebuild the error of a step's last try, which ended its attempt before it could be recorded."""
     last = next((each for each in reversed(attempt.earlier()) if each.outcome in FAILURES), None)
     if last is None or not last.error_class:
         return AttemptAbandoned("its worker died or froze, and the lease ran out")
@@ -40,5 +40,5 @@ def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseExcepti
     failed = GivenUp(
         id=str(job.job_id), name=job.name, outcome="step_failed", cause=step, error=error, scopes=notes.scopes
     )
-    given_up.send_robust(None, job=failed)  # first: Sentry takes an exception only once
+    given_up.send_robust(None, job=failed)  # before the log line, because Sentry takes an exception only once
     logger.error(_LINE, job.job_id, job.name, step, exc_info=error)

@@ -1,4 +1,4 @@
-"""Keeps a job that has begun to undo its work from going on with that work, as after a deploy or requeue."""
+"""Stops a job that has begun to undo its work from resuming that work, as after a deploy or a requeue."""
 
 from collections.abc import Collection, Mapping
 from itertools import zip_longest
@@ -7,9 +7,10 @@ from django_backwave.core.steps import StepRecord, word_of
 
 
 def left_behind(name: str, known: Mapping[str, StepRecord], reached: Collection[str]) -> str | None:
-    """Return why a step must not run: the handler has not come to a failure that an earlier attempt has met.
+    """Return why a step must not run, if the handler has bypassed a failure that an earlier attempt met.
 
-    ``known`` has the steps in the order in which they began. The text continues "it has recorded the step".
+    ``known`` has the steps in the order in which they began. The text completes the sentence "it has recorded
+    the step ...".
     """
     steps = list(known.values())
     for step, following in zip_longest(steps, steps[1:]):
@@ -20,11 +21,11 @@ def left_behind(name: str, known: Mapping[str, StepRecord], reached: Collection[
                 f"{step.name!r} after an error that it has not met this time, and now it would run {name!r} "
                 "as well. It can only start afresh, as a new job"
             )
-        # A loop may leave out an item that has failed. And if the handler has come to the step that followed
-        # the failure, a deploy has removed the failed one, and the job is still on the same way.
+        # A loop may skip an item that has failed. And if the handler has reached the step that followed the
+        # failure, a deploy has removed the failed step, and the job is still on the same branch.
         if step.error is None or word_of(step.name) != step.name or (following and following.name in reached):
             continue
-        if word_of(name) in step.detail.get("words", [word_of(name)]):  # a step that is new runs for all jobs
+        if word_of(name) in step.detail.get("words", [word_of(name)]):  # a newly added step runs for all jobs
             return (
                 f"{step.name!r} as failed, and now comes to {name!r} without passing that failure, so both "
                 "branches would run. Put the steps back into their old order"

@@ -1,4 +1,4 @@
-"""Tells which events answer the same wait, for a job that has not recorded that wait yet."""
+"""Finds in a handler's source which events answer the same wait, before the job has recorded that wait."""
 
 import ast
 import inspect
@@ -10,10 +10,10 @@ from django_backwave.core.steps import without_suffix
 
 
 def of(task: BackWaveTask | None, name: str, others: set[str]) -> set[str]:
-    """Return those of the other events that may be awaited along with this one: all, if nobody can tell."""
+    """Return the events in ``others`` that may share a wait with ``name``; all of them if that is unknown."""
     waits = _waits_in(inspect.unwrap(task.func).__module__) if task and others else []
-    its = [wait for wait in waits if wait and name in wait]
-    return others & set[str]().union(*its) if its and None not in waits else others
+    own_waits = [wait for wait in waits if wait and name in wait]
+    return others & set[str]().union(*own_waits) if own_waits and None not in waits else others
 
 
 @cache

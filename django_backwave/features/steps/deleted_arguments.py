@@ -1,6 +1,6 @@
-"""Lets a job go on without an argument's row that one of its own steps has deleted.
+"""Lets a job continue after one of its own steps has deleted a model instance from its arguments.
 
-If somebody else has deleted the row, as during a sleep, the job ends with RowGone as any other would.
+If something else has deleted the row, for example during a sleep, the job ends with RowGone as usual.
 """
 
 from collections.abc import Collection
@@ -12,14 +12,14 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.worker.running.state import AttemptState
 
-#: With more rows among the arguments, it would cost too much to look for them after each step.
+#: With more rows among the arguments, checking them after each step would cost too much.
 MOST_ROWS = 100
 
 _UNRECORDED = {path_of_class(kind) for kind in (ProcessDied, Retry)}
 
 
 class Deleted:
-    """Knows a row by its place among the job's arguments."""
+    """Tracks the rows that the job's steps have deleted, by their positions among the job's arguments."""
 
     def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
@@ -27,18 +27,18 @@ class Deleted:
         self.places: set[int] = set()  # of the rows that steps have deleted
 
     def watch(self, references: Collection[Reference]) -> None:
-        """Note the rows among the arguments."""
+        """Start tracking the rows among the job's arguments."""
         self._watched = list(references) if len(references) <= MOST_ROWS else []
 
     def look(self) -> bool:
-        """Call this after a step's function. Return whether a row has gone."""
+        """Call this after a step's function. Return whether another row has been deleted."""
         left = {each: at for at, each in enumerate(self._watched) if at not in self.places}
         gone = {left[each] for each in model_references.missing(left)}
         self.places |= gone
         return bool(gone)
 
     def allows(self, reference: Reference) -> bool:
-        """Whether a row that is gone was deleted by a step, or may have been by one that was not recorded."""
+        """Whether a missing row was deleted by a step, or may have been deleted by an interrupted step."""
         if reference not in self._watched:
             return False
         if (place := self._watched.index(reference)) not in self.places and self._was_interrupted():

@@ -18,7 +18,7 @@ from django_backwave.store.reads import generations, outbox
 
 
 class Keyed(NamedTuple):
-    """A job's key, and the rows that it is made of."""
+    """A job's key, and what identifies the model instances that the key is made of."""
 
     key: str
     owner: str | None = None
@@ -26,7 +26,7 @@ class Keyed(NamedTuple):
 
 
 def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
-    """Return the key of a call, of which only the arguments in the key need be given. Raises InvalidJob."""
+    """Return the key of a call. Only the arguments in the key need to be given. Raises InvalidJob."""
     if not isinstance(call, Mapping):
         raise InvalidJob(f'for_call takes arguments by name, as in {{"order": order}}, got {shown(call)}.')
     if task.key is None:
@@ -38,9 +38,9 @@ def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
 
 
 def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
-    """Return the key's unfinished job, or else its newest, in whichever queue. The task's queue comes first.
+    """Return the key's unfinished job, or else its newest, from any queue. The task's own queue is preferred.
 
-    An older generation may have been requeued, and then that is the one that waits.
+    The unfinished job need not be the newest, because an older generation may have been requeued.
     """
     found: list[Job] = []
     for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.write_aliases):
@@ -57,7 +57,7 @@ def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
 
 
 def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
-    """Whether an enqueue for these rows would lead to another key than the job's."""
+    """Whether an enqueue for the same model instances would resolve to a different key than the job's."""
     if not (row := keyed.owner and generations.row(job.queue, keyed.key, using=using)):
         return False
     claim = job.queue, keyed.key, keyed.owner, row.owner
@@ -68,7 +68,7 @@ def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
 
 
 def by_id(job_id: UUID, using: str) -> Job | None:
-    """Return a job, or the one to which its enqueue through an outbox has led."""
+    """Return the job with this id, or the job that resulted from an outbox enqueue with this id."""
     found = generations.states_of([job_id], using=using)
     found = found or generations.states_of([outbox.led_to(job_id, using=using)], using=using)
     return next(iter(found.values()), None)

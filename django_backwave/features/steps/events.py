@@ -1,4 +1,4 @@
-"""``send_event()``: gives a value to a job that waits for it, or that will."""
+"""``send_event()``: sends a value to a job that waits for it now, or will wait for it later."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ def send_event(
 ) -> bool:
     """Send an event to a job, in the caller's transaction. The job gets it from ``context.receive()``.
 
-    Returns whether the job is unfinished. One that has ended keeps the event for a requeue. One that this
-    transaction can't see gets nothing, and that is no error. Raises InvalidEvent or ForeignTransaction before
-    any write.
+    Returns whether the job is unfinished. A job that has ended keeps the event in case it is requeued. If
+    this transaction can't see the job, nothing is sent, and that is not an error. Raises InvalidEvent or
+    ForeignTransaction before any write.
 
     Args:
         job: A result, a handle or an id. With ``key`` or ``for_call``, the decorated function.
@@ -166,7 +166,7 @@ def _database_of_key(task: object, for_call: Mapping[str, Any] | None) -> str:
     if isinstance(task, BackWaveTask) and task.database is not None:
         return placement.for_enqueue(task)
     rows = [each for each in (for_call or {}).values() if isinstance(each, Model)]
-    # As for the enqueue, an instance counts before the caller's shard.
+    # As in an enqueue, the shard of a model instance takes precedence over the caller's shard.
     home = shard_choice.shard_of(rows) if conf.shards() and not conf.chosen.get() else None
     return home or placement.for_name("send_event() with a key")
 

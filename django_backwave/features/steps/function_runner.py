@@ -45,7 +45,7 @@ _NO_LOOP = re.compile("no (current|running) event loop")
 
 
 class Failure(NamedTuple):
-    """A step's last error, and the job's failures before it."""
+    """A step's final error, and the job's number of failures before it."""
 
     error: BaseException
     outcome: Failed
@@ -53,18 +53,16 @@ class Failure(NamedTuple):
 
 
 class Functions:
-    """The steps of one attempt that have a function."""
+    """Runs the function steps of one attempt, which are those of ``context.step()``."""
 
-    def __init__(self, course: Course) -> None:
-        self._course, self._attempt, self._task, self._marks = (
-            course,
-            course.attempt,
-            course.task,
-            course.marks,
-        )
+    def __init__(self, state: Course) -> None:
+        self._course = state
+        self._attempt = state.attempt
+        self._task = state.task
+        self._marks = state.marks
         self._unreported: dict[str, BaseException] = {}
         self._around: set[str] = set()  # the aliases that had a transaction when the step began
-        self.options = {str(each): each for each in course.task.steps if isinstance(each, Step)}
+        self.options = {str(each): each for each in state.task.steps if isinstance(each, Step)}
         self.failures: dict[str, Failure] = {}
         self.follows_failure = False  # the handler has met a failure, and no step has run since
 
@@ -74,13 +72,13 @@ class Functions:
         most = attempt.job.max_attempts
         if own is not None and not step.detail.get("after_error"):
             most = own.max_attempts or marks.max_attempts
-            # The job's row must allow one failure more, or a crash of the last try would dead-letter it.
+            # The job's row must allow one more failure, or a crash in the last try would dead-letter the job.
             if "max_attempts" not in step.detail or attempt.job.max_attempts <= most:
                 step = marks.write(step.noting(max_attempts=marks.max_attempts), max_attempts=most + 1)
             elif attempt.job.failures >= most:
                 error = last_failure(attempt)
                 return self._failed_for_good(step, error, Failed(describe(error)))
-        # A requeue must see that this step has begun, or it would take back the failure that led here.
+        # Record that this step has begun. Otherwise a requeue would reopen the failed step that led here.
         if self.follows_failure and step.name not in marks.known:
             marks.write(step, advances=False)
         if own is None or own.timeout is None:
@@ -91,9 +89,8 @@ class Functions:
         finally:
             attempt.time_step(None)
         if attempt.switch.reason is StopReason.TIMEOUT and attempt.deadline is attempt.step_deadline:
-            self._course.end(
-                Snooze(1), Released()
-            )  # it has finished after all, but a stop can't be taken back
+            # The step finished after its timeout, and the request to stop can't be withdrawn.
+            self._course.end(Snooze(1), Released())
         return done
 
     def _try(self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int) -> StepRecord:
@@ -133,7 +130,7 @@ class Functions:
 
     @contextmanager
     def _recording_deletions_at_shutdown(self, step: StepRecord) -> Iterator[None]:
-        """If a shutdown stops the step, record which arguments' rows it has deleted, so the job can go on."""
+        """If a shutdown stops the step, record the argument rows that it deleted, so the job can resume."""
         try:
             yield
         except (Stopped, CancelledError):
@@ -194,7 +191,7 @@ class Functions:
 
     @contextmanager
     def _only_reading(self, connection: Any) -> Iterator[None]:
-        """Refuse a step that leaves anything to the commit of a transaction around it."""
+        """Reject a step that writes, or adds an ``on_commit`` function, in a transaction around the step."""
 
         def refuse() -> None:
             self._course.refuse(
@@ -222,17 +219,17 @@ class Functions:
             )
 
     def _failed(self, step: StepRecord, error: Exception, most: int) -> StepRecord:
-        """Record a step's error if there will be no other try; or else end the attempt with it."""
+        """Record a step's error if this was its last try. Otherwise end the attempt with the error."""
         job = self._attempt.job
         note(error, f"In the step {step.name!r}.")
         outcome = self._judge(error)
-        # A step that was told to stop may fail for that reason, as in its ``finally``.
+        # A step that was asked to stop may fail because of that request, for example in a ``finally`` block.
         stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
         is_last, has_deleted = job.failures + 1 >= most, False
         with suppress(DatabaseError, InterfaceError):
             has_deleted = self._marks.deleted.look()
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
-            # The step's effect may have begun. Mark it, so that code which drops the step holds the job back.
+            # The step may have had an effect. Write a mark, so that code without this step won't run the job.
             if (has_deleted or step.name not in self._marks.known) and self._marks.commits_at_once:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
@@ -253,14 +250,14 @@ class Functions:
         return failed
 
     def _judge(self, error: Exception) -> Outcome:
-        """Return what a step's error would make of the attempt."""
+        """Return the outcome that a step's error would give the attempt."""
         attempt, task = self._attempt, self._task
         outcome = outcomes.of_error(attempt, task, error)
-        # An outage is retried whatever ``retry_on`` says. Otherwise a failover would fail each job in a step.
+        # An outage is retried despite ``retry_on``. Otherwise a failover would fail every job in a step.
         if isinstance(outcome, Failed) and is_outage(alone(error)):
             outcome = replace(outcome, final=isinstance(alone(error), task.give_up_on))
         outcome = outcomes.with_backoff(attempt, outcome, task)
-        attempt.error = None  # the handler may yet go on
+        attempt.error = None  # the handler may still catch the failure and continue
         return outcome
 
     def report_caught(self) -> None:
@@ -274,7 +271,7 @@ class Functions:
             copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
 
     def not_caught(self, error: StepFailed) -> None:
-        """Record the step's own exception, so that filters and alerts find it."""
+        """End the attempt with the step's original exception, so that filters and alerts can find it."""
         self._attempt.notes.step, self._course.ending = error.step, Ending(error)
         self._unreported.pop(error.step, None)
         if (failure := self.failures.pop(error.step, None)) is not None:

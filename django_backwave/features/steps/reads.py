@@ -27,7 +27,7 @@ class Wait(NamedTuple):
 
 
 def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
-    """Return the wait of each job that is in one. A deploy may leave other steps open: the last counts."""
+    """Return each job's current wait, if any. A deploy may leave several steps open; the last one counts."""
     found = steps.in_order(steps.of(job_ids, using).filter(done_at=None).defer("result"))
     records = {mark.job_id: steps.record_of(mark) for mark in found}
     last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
@@ -35,7 +35,7 @@ def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
 
 
 def was_woken(job_id: UUID, names: Collection[str], *, using: str) -> bool:
-    """Whether a job has an event of these names that has made it due already."""
+    """Whether a job has an event with one of these names that has already made it due."""
     return events.of(job_id, using).filter(name__in=names, fresh=None).exists()
 
 

@@ -14,13 +14,13 @@ from django_backwave.models.fields import as_text
 
 def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
     """Return a job's steps in the order in which they began."""
-    goes_on = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED).exists()
+    is_unfinished = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED).exists()
     marks = store.of([job_id], using).readable().defer("result").annotate(text=as_text("result"))
     return [
         StepInfo(
             name=mark.name.removeprefix(PREFIX),
             kind=kind_of(mark.kind or ""),
-            state=state_of(mark, failed=mark.error is not None, goes_on=goes_on),
+            state=state_of(mark, failed=mark.error is not None, goes_on=is_unfinished),
             begun_at=for_users(mark.begun_at),
             done_at=mark.done_at and for_users(mark.done_at),
             until=mark.until and for_users(mark.until),
@@ -33,7 +33,7 @@ def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
 
 
 def state_of(mark: Any, *, failed: bool, goes_on: bool) -> Any:
-    """Return the ``state`` of a step's mark. ``goes_on``: its job is unfinished."""
+    """Return the ``state`` of a step's mark. ``goes_on`` says whether the step's job is unfinished."""
     if failed:
         return "timed_out" if mark.kind == Kind.RECEIVE else "failed"
     if mark.done_at is not None:

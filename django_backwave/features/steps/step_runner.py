@@ -1,4 +1,4 @@
-"""The steps of one attempt: those with a mark are replayed, and the others run and get one (G19)."""
+"""Runs the steps of one attempt. A step with a mark is replayed; any other runs and gets a mark (G19)."""
 
 import asyncio
 import hashlib
@@ -52,16 +52,16 @@ class StepRunner(Course):
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
         super().__init__(attempt, task)
-        self.replays = False  # a test wants the attempt to end after each step
+        self.replays = False  # set by the test helpers, to exercise replays
         self.is_loaded = attempt.job.attempt == 1
         self._functions = Functions(self)
         self._moves = call_fingerprints.Moves(self.marks.known)
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
-        self._unawaited: list[str] = []  # the steps of coroutines that have not started
+        self._unawaited: list[str] = []  # the steps whose coroutines were created but not awaited yet
         self._abandoned: str | None = None  # the step for which the handler has stopped waiting
 
-    # For the execution.
+    # Called by the execution.
 
     @property
     def failures(self) -> int:
@@ -70,7 +70,7 @@ class StepRunner(Course):
 
     @property
     def caught(self) -> list[BaseException]:
-        """The errors of this attempt that the handler has got as StepFailed, and caught."""
+        """The step errors of this attempt that the handler has caught as StepFailed."""
         return [each.error for each in self._functions.failures.values()]
 
     def load(self) -> None:
@@ -84,7 +84,7 @@ class StepRunner(Course):
                 outages.met_by_handler(error, self.attempt.using)
 
     def held_back(self) -> Unroutable | None:
-        """Return why the handler must not start: the job has recorded a word that it doesn't declare."""
+        """Return why the handler must not start: the job has recorded a step that is no longer declared."""
         for word in map(word_of, self.marks.known):
             if word not in self.task.steps:
                 return Unroutable(
@@ -94,16 +94,16 @@ class StepRunner(Course):
         return None
 
     def expect_rows(self, references: Collection[Reference]) -> Callable[[Reference], bool]:
-        """Note the rows among the arguments, and return the test of whether one of them may be gone."""
+        """Track the rows among the arguments. Return a function that says whether a row may be missing."""
         self.marks.deleted.watch(references)
         return self.marks.deleted.allows
 
     def outcome_of(self, error: BaseException) -> Outcome | None:
-        """Return the attempt's outcome, if a step has ended it with this error and has decided that."""
+        """Return the outcome that a step chose when it ended the attempt with this error, if any."""
         return self.ending.outcome if self.ending is not None and self.ending.error is error else None
 
     def call(self, handler: Callable[[], Any]) -> Any:
-        """Run the handler. If a step has ended the attempt, that counts, whatever the handler made of it."""
+        """Run the handler. If a step has ended the attempt, that ending counts, even if it was caught."""
         value = None
         with self._leaving():
             value = handler()
@@ -111,7 +111,7 @@ class StepRunner(Course):
         return value
 
     async def acall(self, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """Do what ``call`` does with an async handler."""
+        """The async version of ``call``."""
         value, self.coroutine = None, asyncio.current_task()
         with self._leaving():
             value = await handler()
@@ -168,7 +168,7 @@ class StepRunner(Course):
                 "atomic=True."
             )
 
-    # For the context.
+    # Called by the job's context.
 
     def scoped(self, name: str) -> str:
         """Return a name for ``idempotency_key()`` or ``once()`` that no other step can have."""
@@ -183,7 +183,7 @@ class StepRunner(Course):
         return f"{PREFIX}/{hashlib.sha256(whole.encode('utf-8', 'surrogatepass')).hexdigest()}"
 
     def step(self, name: Any, function: Any, args: Any, kwargs: Any, *, atomic: bool) -> Any:
-        """Run a function, and keep its result."""
+        """Run a function as a step and record its result, or replay the recorded result."""
         if not callable(function) or isinstance(function, Task):
             if inspect.iscoroutine(function):
                 function.close()
@@ -199,7 +199,7 @@ class StepRunner(Course):
         return self._reach(Kind.STEP, name, work, call=call)[1]
 
     def sleep(self, name: str, length: Any) -> None:
-        """End the attempt until the time is over."""
+        """End the attempt, and let the job resume when the sleep is over."""
         self._reach(Kind.SLEEP, name, partial(waits.sleep, self, length))
 
     def receive(self, names: Sequence[Any], timeout: Any) -> tuple[str, Any]:
@@ -219,24 +219,24 @@ class StepRunner(Course):
         return step.event or "", value
 
     def _begun_as(self, name: str, words: list[str]) -> str:
-        """Return the name under which a wait has begun, if a deploy has put another event first since."""
+        """Return the name under which a wait was recorded, even if a deploy has reordered its events."""
         others = (word + name.removeprefix(word_of(name)) for word in words)
         known = self.marks.known
         begun = (each for each in others if each in known and each not in self._reached)
         return next((each for each in begun if known[each].kind == Kind.RECEIVE), name)
 
     def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
-        """Make a call of ``step``, ``sleep`` or ``receive`` for a coroutine.
+        """Return a coroutine that runs a call of ``step``, ``sleep`` or ``receive`` in a thread.
 
-        The name is noted to detect a missing ``await``, without which ``if areceive(…)`` would be true.
+        The name is recorded to detect a missing ``await``: ``if areceive(…)`` would always be true.
         """
         self._unawaited.append(name)
         return self._in_thread(name, call)
 
     async def _in_thread(self, name: str, call: Callable[[], Any]) -> Any:
         self._unawaited.remove(name)
-        # Only the handler's own task may await a step. The handler could return before another task, and of
-        # two waits side by side only one would count.
+        # Only the handler's own task may await a step. The handler could return before another task has
+        # finished, and of two concurrent waits only one would count.
         if (own := self.coroutine) is None or asyncio.current_task() is not own:
             self.refuse(
                 f"{self.task.module_path} awaits the step {shown(name)} in another task or event loop. "
@@ -247,16 +247,16 @@ class StepRunner(Course):
         try:
             return await sync_to_async(call)()
         finally:
-            # A cancelled step's thread goes on, so the handler must not act as if the step had failed.
+            # A cancelled step's thread keeps running, so the handler must not act as if the step had failed.
             if own.cancelling() > cancels and self.attempt.switch.reason is None:
                 self._abandoned = self._abandoned or name
 
-    # What all kinds share.
+    # Shared by all kinds of steps.
 
     def _reach(
         self, kind: Kind, name: str, advance: Callable[[StepRecord], StepRecord], call: Sequence[str] = ()
     ) -> tuple[StepRecord, Any]:
-        """Advance a step unless it is done; then return it with its result, or raise its failure."""
+        """Run a step unless it is done. Then return it with its result, or raise its failure."""
         if self.ending is not None:
             raise Suspended
         handled = sys.exception()
@@ -323,9 +323,10 @@ class StepRunner(Course):
         return step
 
     def _after_error(self, step: StepRecord, error: BaseException) -> StepRecord:
-        """Let a step run while an error is handled, but only if that error is never retried.
+        """Allow a step to run while an error is being handled, but only if that error is never retried.
 
-        One that has only used up the attempts may be gone after a requeue, which then has to go on.
+        An error that has merely used up the attempts may not recur after a requeue, and the job must then be
+        able to continue its normal path.
         """
         if isinstance(alone(error), Snooze) or not self.task.is_final(error):
             note(
@@ -337,7 +338,7 @@ class StepRunner(Course):
         return step.noting(after_error=True)
 
     def _admit(self, kind: Kind, name: str) -> StepRecord:
-        """Return the step that the handler has come to, or refuse it."""
+        """Validate the step that the handler has reached, and return its record."""
         what = f"context.{kind}({shown(name)}) in {self.task.module_path}"
         name = check_step_name(name, what)
         if problem := self._misplaced(kind) or self._misnamed(name):
@@ -396,7 +397,7 @@ class StepRunner(Course):
 
 
 def _may_pass(error: BaseException) -> bool:
-    """Whether an error may be gone at the next try, which would then take another branch."""
+    """Whether an error may not recur in the next try, which would then take another branch."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(_may_pass, error.exceptions))
     return isinstance(error, Exception) and not isinstance(error, StepFailed)

@@ -1,7 +1,7 @@
-"""Stores the results of steps and the values of events, as arguments are stored.
+"""Encodes the results of steps and the values of events, in the same way as a job's arguments.
 
-What 0.3 stored as JSON is still stored so, unless the job's ``types`` names its class: released handlers
-count on getting a ``Decimal`` back as text.
+Values that release 0.3 stored as plain JSON are still stored that way, unless the job's ``types`` names their
+class. Existing handlers rely on getting a ``Decimal`` back as a string.
 """
 
 from __future__ import annotations
@@ -27,18 +27,19 @@ from django_backwave.core.jsontext import decode_json, encode_json
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
-#: The tags that only results have: a dict with other keys than strings, and the result of an enqueue.
-_PAIRS, _JOB = "$pairs", "$job"
+#: The type tags that only results have: for a dict with non-string keys, and for the result of an enqueue.
+_PAIRS = "$pairs"
+_JOB = "$job"
 
-#: The classes that JSON has only as text.
+#: The classes that plain JSON can represent only as strings.
 _AS_TEXT = (date, time, timedelta, Decimal, UUID, bytes)
 
-#: How the text of a value with tags begins.
+#: The start of every encoded value that has type tags.
 _MARKER = encode_json([TYPED]).removesuffix("]")
 
 
 def encode(task: BackWaveTask, value: Any, most: int) -> str:
-    """Return a value as it is stored, in up to ``most`` bytes. Raises TypeError or ValueError."""
+    """Encode a value for storage, in at most ``most`` bytes. Raises TypeError or ValueError."""
     writer, text = _ValueWriter(task, most), None
     with suppress(TooLarge, OverflowError):
         plain = writer.value(value)
@@ -53,27 +54,26 @@ def encode(task: BackWaveTask, value: Any, most: int) -> str:
 
 
 def is_typed(text: str) -> bool:
-    """Whether a stored value has tags."""
+    """Whether a stored value has type tags."""
     return text.startswith(_MARKER)
 
 
 def with_tags(text: str) -> Any:
-    """Return a stored value as JSON with its tags, as a result's ``args`` has them."""
+    """Return a stored value as JSON data that keeps its type tags, like a result's ``args``."""
     stored = decode_json(text)
     return unescaped(stored[1]) if is_typed(text) and len(stored) == 2 else stored
 
 
 def decode(task: BackWaveTask, text: str) -> Any:
-    """Return a stored value, with its rows as they are now. Raises InvalidArguments."""
+    """Decode a stored value, and fetch the current rows of its model instances. Raises InvalidArguments."""
     if not is_typed(text):
         return decode_json(text)
     stored, references = with_tags(text), dict[model_references.Reference, Model]()
     value = _ValueReader(task, lambda each: references.setdefault(each, each.unread())).value(stored)
     if not references:
         return value
-    return _ValueReader(
-        task, model_references.fetch(references, may_be_gone=lambda _: True).__getitem__
-    ).value(stored)
+    rows = model_references.fetch(references, may_be_gone=lambda _: True)
+    return _ValueReader(task, rows.__getitem__).value(stored)
 
 
 class _ValueWriter(Writer):
@@ -90,7 +90,7 @@ class _ValueWriter(Writer):
         return super()._unusual(value, depth)
 
     def _is_named(self, kind: type) -> bool:
-        scalar = scalar_of(kind)  # and not the class itself, which freezegun replaces
+        scalar = scalar_of(kind)  # also compare the scalar types, because freezegun replaces the classes
         return kind in self._task.types or (scalar is not None and scalar in map(scalar_of, self._task.types))
 
     def _exact(self, value: Any, depth: int) -> Any:

@@ -25,15 +25,15 @@ from django_backwave.worker.database import session_changes
 
 @session_changes.ours()
 def sleep(course: Course, length: Any, step: StepRecord) -> StepRecord:
-    """Record the end of a sleep, or end the attempt until then."""
+    """Record a sleep as done if its time is over. Otherwise end the attempt until then."""
     step, left = _timed(course, step, length)
     return _wait(course, step, left) if left > 0 else course.marks.write(step._replace(done=True))
 
 
 @session_changes.ours()
 def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
-    """Record the oldest of these events or the timeout, or else end the attempt until one has come."""
-    step, left = _timed(course, step, timeout)  # first, so that an event that has come in time is seen
+    """Record the oldest of these events, or the timeout. If there is neither yet, end the attempt."""
+    step, left = _timed(course, step, timeout)  # read the clock first, so that no timely event is missed
     step = step.noting(events=words, words=list(course.task.steps))
     job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()
     if left > 0 and events.oldest(job_id, words, using=using) is None:
@@ -52,13 +52,13 @@ def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) ->
         for event_id in taken:
             events.remove(event_id, using=using)
 
-    # Lock the job before its event, in the same order as ``events.wake``. That then skips the job, and
-    # doesn't wait.
+    # Lock the job before its event, in the same order as ``events.wake_waiting_jobs``. That function then
+    # skips the job instead of waiting for the lock.
     return course.marks.write_with(take, then=remove)
 
 
 def _timed(course: Course, step: StepRecord, length: Any) -> tuple[StepRecord, float]:
-    """Return a wait with its end, and the seconds until then."""
+    """Return the step with its ``until`` set, and the seconds until then."""
     course.marks.connect()
     now = clock.read(course.attempt.using)
     until = step.until or end_of_wait(length, now, f"The time of context.{step.kind}({step.name!r})")

@@ -1,6 +1,6 @@
 """Writes and prunes logs.
 
-This needs no fence: only one worker ever has an attempt's number, and a stale attempt's lines matter too.
+These writes need no fence: each attempt belongs to only one worker, and a stale attempt's lines matter too.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,21 +17,21 @@ from django_backwave.store.database.errors import refuses_data
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.latches.sweep import Pager
 
-#: Rows in one statement. So many full logs fit into a packet of MariaDB.
+#: The rows in one statement. This many full logs fit into one MariaDB packet.
 BATCH = 50
 
-#: The logs that one prune looks at.
+#: The logs that one prune checks.
 SLICE = 500
 
 
 def write(rows: Sequence[Log], *, using: str) -> None:
-    """Insert or replace up to ``BATCH`` logs, and delete their jobs' oldest. It can be repeated."""
+    """Insert or replace one batch of logs, and delete the oldest logs of their jobs. Safe to repeat."""
     try:
         upsert(Log, rows, ["text"], using=using)
     except (DatabaseError, UnicodeError) as error:
         if isinstance(error, DatabaseError) and not refuses_data(error):
             raise
-        for row in rows:  # the database's encoding lacks a character, which would hold up all logs
+        for row in rows:  # the database's encoding lacks a character, which would block all logs
             row.text = row.text.encode("ascii", "backslashreplace").decode()
         upsert(Log, rows, ["text"], using=using)
     for row in rows:
@@ -51,12 +51,12 @@ def _with_job(using: str) -> Any:
 
 
 def among_oldest_without_job(most: int, *, using: str) -> int:
-    """Return of how many of the oldest logs a release without logs has pruned the job."""
+    """Count how many of the ``most`` oldest logs have no job, because an older release has pruned it."""
     return list(_with_job(using).order_by("pk").values_list("has_job", flat=True)[:most]).count(False)
 
 
 def prune_slice(pager: Pager, *, using: str) -> int:
-    """Delete the logs without a job from the next slice of all logs, and return how many."""
+    """Delete the logs without a job from the next batch of logs, and return how many."""
     found = pager.next(_with_job(using).only("pk").readable(), "has_job")
     remove(orphans := [pk for pk, has_job in found.items() if not has_job], using=using)
     return len(orphans)

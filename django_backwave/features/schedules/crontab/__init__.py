@@ -1,4 +1,4 @@
-"""Reads the rules of schedules: from code, from forms and from rows."""
+"""Parses the rules of schedules, as given in code, typed into a form, or stored in a row."""
 
 import re
 from datetime import timedelta
@@ -33,14 +33,14 @@ _INTERVAL = re.compile(r"every (\d{1,10}(?:\.\d+)?)? ?(s|sec|second|min|minute|h
 
 
 class Doubt(NamedTuple):
-    """A part of a rule that works, but hardly as its author meant."""
+    """A warning about a part of a rule that is valid, but probably not what its author meant."""
 
     text: str
     advice: str
 
 
 def rule_of(when: object, tz: object = None, *, name: str | None = None) -> ScheduleRule:
-    """Return the rule that a user gave. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
+    """Parse a rule given in code. The schedule's ``name`` determines ``H``. Raises InvalidSchedule."""
     if isinstance(when, str):
         if tz is None:
             _warn_of_celerys_zone(name or "")
@@ -56,18 +56,18 @@ def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Sche
 
 
 def _warn_of_celerys_zone(name: str) -> None:
-    """A crontab that was copied from ``beat_schedule`` would fire at another hour."""
-    theirs = getattr(settings, "CELERY_TIMEZONE", None)
-    if theirs and str(theirs) != settings.TIME_ZONE:
+    """Warn if Celery has another zone: a crontab copied from ``beat_schedule`` would fire at another hour."""
+    celery_zone = getattr(settings, "CELERY_TIMEZONE", None)
+    if celery_zone and str(celery_zone) != settings.TIME_ZONE:
         text = (
             f"The schedule {name!r} counts in TIME_ZONE, {settings.TIME_ZONE}, and not in CELERY_TIMEZONE, "
-            f"{theirs}. Say with tz= which one you mean."
+            f"{celery_zone}. Say with tz= which one you mean."
         )
         mistakes.log("two_time_zones", name, text)
 
 
 def typed_rule(when: str, tz: object, *, name: str) -> ScheduleRule:
-    """Return the rule that was typed into a form. There an interval is text too, and ignores the zone."""
+    """Parse a rule typed into a form. It may also be an interval such as "every 2 h", which has no zone."""
     text = " ".join(cleaned(when[:RULE_LENGTH]).lower().split())
     if not text.startswith("every"):
         return rule_of(when, tz, name=name)
@@ -81,7 +81,7 @@ def typed_rule(when: str, tz: object, *, name: str) -> ScheduleRule:
 
 
 def stored_rule(text: str) -> ScheduleRule:
-    """Return the rule with this ``text``. Raises InvalidSchedule."""
+    """Parse the ``text`` of a rule, as a row stores it. Raises InvalidSchedule."""
     if interval := re.fullmatch(r"every (\d{1,10}(?:\.\d+)?) s", text):
         return _every(float(interval[1]))
     fields, _, zone = text.rpartition(" ")
@@ -89,7 +89,7 @@ def stored_rule(text: str) -> ScheduleRule:
 
 
 def doubts(rule: ScheduleRule) -> list[Doubt]:
-    """Return what to warn of. None of it can be refused, because releases have accepted it."""
+    """Return the warnings for a rule. They can't be errors, because earlier releases accepted such rules."""
     return [Doubt(*each) for each in long_steps(rule.when)] if isinstance(rule, Cron) else []
 
 

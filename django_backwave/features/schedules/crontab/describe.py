@@ -1,7 +1,7 @@
-"""Says in English which wall times a crontab line names.
+"""Describes in English the wall-clock times that a crontab line matches.
 
-The words come from the values that cronsim matches, never from how a field is spelt. cronsim's own sentence
-goes by the spelling, and calls ``*/45`` "every 45th minute".
+The description is built from the values that cronsim matches, never from how a field is written. cronsim's
+own description follows the spelling, and wrongly calls ``*/45`` "every 45th minute".
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +22,7 @@ _FEW = 6
 
 
 def sentence(cron: CronSim) -> str:
-    """Return the times of day, the days and the months."""
+    """Return a sentence that names the times of day, the days and the months."""
     text = _times(sorted(cron.minutes), sorted(cron.hours))
     if days := _days(cron):
         text += f" on {days}"
@@ -46,7 +46,7 @@ def _times(minutes: list[int], hours: list[int]) -> str:
 
 
 def _days(cron: CronSim) -> str:
-    """Return the days, or nothing if it is all of them."""
+    """Describe the days. Return an empty string if the rule matches every day."""
     dates, weekdays = _dates(cron), _weekdays(cron)
     if dates and weekdays:
         return f"{dates}, but only on {weekdays}" if cron.day_and else f"{dates}, and also on {weekdays}"
@@ -63,7 +63,7 @@ def _dates(cron: CronSim) -> str:
 
 
 def _weekdays(cron: CronSim) -> str:
-    weekly = {each % 7 or 7 for each in cron.weekdays if isinstance(each, int)}  # Saturday, then Sunday
+    weekly = {each % 7 or 7 for each in cron.weekdays if isinstance(each, int)}  # Sunday is 7, to sort last
     if len(weekly) == len(WEEKDAYS):
         return ""
     monthly = sorted({(each[0] % 7, each[1]) for each in cron.weekdays if isinstance(each, tuple)})
@@ -76,7 +76,7 @@ def _numbered(unit: str, values: list[int]) -> str:
 
 
 def _spans(values: Iterable[int], word: Callable[[int], str]) -> list[str]:
-    """Return each value, and three or more in a row as "first to last"."""
+    """Return a word for each value, but "first to last" for three or more consecutive values."""
     spans: list[str] = []
     for run in _runs(values):
         spans += [f"{word(run[0])} to {word(run[-1])}"] if len(run) > 2 else map(word, run)

@@ -1,6 +1,6 @@
-"""Reads a crontab line as people type it, and returns five plain fields.
+"""Parses a crontab line as people type it, and normalizes it to five *plain* fields.
 
-Plain fields have no ``H`` and no range that wraps, so cronsim and the workers of every release read them.
+Plain fields have no ``H`` and no wrapping range, so cronsim and the workers of every release can read them.
 """
 
 import re
@@ -20,7 +20,7 @@ from django_backwave.features.schedules.crontab.zones import zone_names
 
 
 class _Field(NamedTuple):
-    """``values`` is one round of the field. ``words`` are their names, if they have any."""
+    """One of the five crontab fields. ``values`` is its full range, and ``words`` are their names, if any."""
 
     name: str
     allowed: str
@@ -56,7 +56,7 @@ _SPREAD = re.compile(r"h(?:\((?P<first>\w+)-(?P<last>\w+)\))?(?:/(?P<step>0*[1-9
 
 
 def plain_fields(typed: str, name: str | None) -> str:
-    """Return a line in one spelling. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
+    """Return a line as five plain fields. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
     plain = []
     for place, (field, text) in enumerate(zip(_FIELDS, _split(typed), strict=True)):
         plain.append(",".join(_plain_term(term, field, name) for term in text.split(",")))
@@ -65,7 +65,7 @@ def plain_fields(typed: str, name: str | None) -> str:
                 f"The {field.name} in {typed!r} is {text!r}, and must be {field.allowed}. You can also write "
                 "*, a list (1,3), a range (1-5), a step (*/2), H or H(1-5)."
             )
-        # Releases have accepted a long step in the other fields, so there it only gets a warning.
+        # Earlier releases accepted an oversized step in the other fields, so there it only gets a warning.
         if field in (_MINUTE, _HOUR) or plain[place] != text:
             for problem in _long_step(text, field):
                 raise InvalidSchedule(" ".join(problem))
@@ -79,13 +79,13 @@ def plain_fields(typed: str, name: str | None) -> str:
 
 
 def long_steps(fields: str) -> Iterator[tuple[str, str]]:
-    """Yield a sentence and advice for each step that is longer than its field."""
+    """Yield a description and advice for each step that is larger than its field's range."""
     for field, text in zip(_FIELDS, fields.split(), strict=True):
         yield from _long_step(text, field)
 
 
 def parsed(fields: str) -> CronSim:
-    """Return cronsim's reading of plain fields."""
+    """Return a ``CronSim`` for plain fields."""
     return CronSim(fields, datetime(2000, 1, 1))
 
 
@@ -171,7 +171,7 @@ def _refuse_additions(typed: str, words: list[str]) -> None:
 
 
 def _plain_term(term: str, field: _Field, name: str | None) -> str:
-    """Write out ``H`` or a range that wraps. Any other term stays, also a wrong one."""
+    """Expand ``H`` or a range that wraps. Return any other term unchanged, even an invalid one."""
     if not (found := _SPREAD.fullmatch(term) or _RANGE.fullmatch(term)):
         return term
     step, values = int(found["step"] or 1), list(_SURE_DAYS if field is _DAY else field.values)
@@ -198,14 +198,14 @@ def _number(text: str, field: _Field) -> int | None:
 
 
 def _between(first: int, last: int, field: _Field) -> list[int]:
-    """Return the values of a range, which may go on past the field's end. Sunday is 0 in them, never 7."""
+    """Return the values of a range, which may wrap around the field's end. Sunday is always 0, never 7."""
     size, lowest = len(field.values), field.values[0]
     numbers = range(first, last + 1 if first <= last else last + size + 1)
     return list(dict.fromkeys((number - lowest) % size + lowest for number in numbers))
 
 
 def _hash(name: str | None, field: _Field) -> int:
-    """Return the number behind ``H``. It must never change: that would move everybody's schedules."""
+    """Return the hash that ``H`` is based on. Never change it: that would move every user's schedules."""
     if name is None:
         raise InvalidSchedule("H stands for a value that follows from the schedule's name. Give name= too.")
     return int.from_bytes(sha256(f"{field.name}:{name}".encode(errors="replace")).digest()[:8])

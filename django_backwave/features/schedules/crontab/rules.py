@@ -1,7 +1,7 @@
-"""The two kinds of rules, and the instants that they name.
+"""The two kinds of rules, intervals and crontabs, and their occurrences.
 
-cronsim only says which wall times match. It never sees a time zone, because its behaviour on nights when
-clocks change depends on how a rule is spelt.
+cronsim only finds the matching wall-clock times. It is never given a time zone, because its behaviour at
+daylight saving changes depends on how a rule is written.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -21,7 +21,7 @@ _DAY = timedelta(days=1)
 
 
 class Every(ScheduleRule):
-    """The multiples of an interval since 1970, so all workers name the same instants."""
+    """Fires at the multiples of an interval since 1970, so that all workers agree on the times."""
 
     def __init__(self, interval: timedelta) -> None:
         self._interval, self.zone = interval, UTC
@@ -51,7 +51,7 @@ class Cron(ScheduleRule):
 
     def after(self, instant: datetime) -> datetime:
         """Return the next occurrence."""
-        # Near a change of the clocks a later wall time can be an earlier instant, so look a little further.
+        # Near a clock change, a later wall-clock time can be an earlier moment, so search a little further.
         walls, found = CronSim(self.when, min(self._walls(instant))), list[datetime]()
         while True:
             wall = next(walls)
@@ -69,11 +69,11 @@ class Cron(ScheduleRule):
                 return max(found)
 
     def explain(self) -> str:
-        """Return the wall times in words."""
+        """Describe the matching wall-clock times in English."""
         return sentence(parsed(self.when))
 
     def as_named(self, occurrence: datetime) -> datetime:
-        """Return a skipped time as the fields name it, with the offset from before the clocks jumped."""
+        """Return an occurrence in local time. A time that the clocks skipped is shown as the rule has it."""
         local, unmoved = occurrence.astimezone(self.zone), self._walls(occurrence)[0]
         wall = local.replace(tzinfo=None)
         skipped = unmoved < wall and occurrence in self._instants(unmoved)
@@ -85,15 +85,15 @@ class Cron(ScheduleRule):
         return next(CronSim(self.when, wall - TICK)) == wall
 
     def _walls(self, instant: datetime) -> list[datetime]:
-        """Return an instant as a wall time, by each offset that the zone has within a day of it."""
+        """Return a timestamp's wall-clock time under each UTC offset that the zone has within a day of it."""
         days = (-_DAY, timedelta(), _DAY)
         return [(instant + day).astimezone(self.zone).replace(tzinfo=None, fold=0) - day for day in days]
 
     def _instants(self, wall: datetime) -> tuple[datetime, ...]:
-        """Return the occurrences of a matching wall time.
+        """Return the occurrences, in UTC, for a matching wall-clock time.
 
-        A wall time that comes twice counts the first time. One that the clocks skip is moved on by the length
-        of the gap. A rule of all 24 hours goes by elapsed time instead.
+        A time that occurs twice counts only the first time. A time that the clocks skip is postponed by the
+        length of the gap. A rule that matches all 24 hours follows elapsed time instead.
         """
         first, second = (wall.replace(tzinfo=self.zone, fold=fold).astimezone(UTC) for fold in (0, 1))
         if not self._all_hours:

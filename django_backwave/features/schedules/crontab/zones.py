@@ -1,4 +1,4 @@
-"""Finds a time zone by its name. It suggests none, because one that is spelt alike can be anywhere."""
+"""Finds a time zone by name. Errors suggest no similar name, because that zone could be anywhere."""
 
 from contextlib import suppress
 from functools import cache

@@ -1,4 +1,4 @@
-"""What a deploy does to the rows of declared schedules: one is taken out of the code, or its job is moved."""
+"""Updates the rows of declared schedules after a deploy has removed a schedule, or renamed its job."""
 
 from collections.abc import Collection
 from datetime import datetime
@@ -14,7 +14,7 @@ from django_backwave.store.database.locking import lock_wait, skip_locked, writi
 
 
 def untaken(*, using: str) -> list[str]:
-    """Return the declared schedules that are not retired, and have long had an occurrence waiting."""
+    """Return the ids of the declared schedules that are not retired, but are long overdue."""
     overdue = Q(pk__gte=CODE, pk__lt=STORED, next_at__lt=clock.read(using) - RETIRED_AFTER)
     rows = schedules.rows_of(Schedule.objects.using(using).readable().filter(overdue))
     return [row.id for row in rows if not row.is_retired]
@@ -28,7 +28,7 @@ def workers_have_run(*, using: str) -> bool:
 
 
 def retire(ids: Collection[str], *, using: str) -> list[str]:
-    """Retire these schedules, except those that a worker has just dealt with. Return the retired ones."""
+    """Retire these schedules, except any that a worker has just processed. Return the retired ids."""
     with writing(using):
         at = clock.read(using)
         rows = schedules.by_ids(ids, using=using).filter(next_at__lt=at - RETIRED_AFTER)
@@ -38,9 +38,9 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
 
 
 def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> Row | None:
-    """Return the row under which a schedule has last run, if that is not its own.
+    """Return the row under which a schedule last ran, if that is not its own row.
 
-    That is the row of a former name, or after a roll-back the row that took over from its own.
+    This is the row of a former name or, after a rollback of the deploy, the row that had replaced its own.
     """
     if own and own.has_moved:
         later, seen = own, {own.id}
@@ -55,9 +55,9 @@ def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> 
 
 
 def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> bool:
-    """Let a schedule go on from its predecessor's row, and retire that; return whether it could.
+    """Continue a schedule from its predecessor's row, and retire that row. Return whether that worked.
 
-    The retired row names the new one, so that a roll-back can take over in turn.
+    The retired row names the new one, so that after a rollback the old code can take over again.
     """
     with writing(using), lock_wait(schedules.LOCK_WAIT, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)

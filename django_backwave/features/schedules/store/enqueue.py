@@ -1,4 +1,4 @@
-"""Enqueues the jobs of schedules, in one transaction with the move of their rows (G13).
+"""Enqueues the jobs of schedules, in the same transaction that advances the schedules' rows (G13).
 
 Lock order: schedules, keys, jobs.
 """
@@ -26,12 +26,12 @@ from django_backwave.store.enqueue import enqueue
 from django_backwave.store.enqueue.unique import key_locks, keys
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
-#: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL makes it 1.
+#: How long a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL's minimum is 1 s.
 LOCK_WAIT = 0.05
 
 
 class Move(NamedTuple):
-    """A row as it was read, the row to write, and the job of each occurrence."""
+    """A planned update of a schedule: the row as read, the row to write, and the job for each occurrence."""
 
     before: Row
     after: Row
@@ -39,7 +39,7 @@ class Move(NamedTuple):
 
 
 class Dealt(NamedTuple):
-    """What came of one occurrence."""
+    """One occurrence, its job, and the result of enqueueing that job."""
 
     schedule_id: str
     occurrence: datetime
@@ -48,7 +48,7 @@ class Dealt(NamedTuple):
 
 
 def rows_of(schedules: QuerySet[Schedule]) -> list[Row]:
-    """Read rows with their instants in UTC: local times would compare wrongly in autumn."""
+    """Read rows with their datetimes in UTC: local times compare wrongly when the clocks go back."""
     rows = (
         Row._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
         for values in schedules.values_list(*Row._fields)
@@ -71,21 +71,22 @@ def served(
 
 
 def first_due(schedules: QuerySet[Schedule]) -> tuple[datetime, datetime] | None:
-    """Return when the first one comes due, and the database's time. This is an idle worker's one query."""
+    """Return the earliest ``next_at``, and the database's time. This is an idle scheduler's only query."""
     now = clock.statement(schedules.db)
-    is_known = isinstance(now, Value)  # MySQL would return a given instant as text
-    for next_at, *asked in schedules.values_list("next_at", *[] if is_known else [now])[:1]:
+    is_known = isinstance(now, Value)  # don't select a fixed time: MySQL would return it as a string
+    columns = ["next_at"] if is_known else ["next_at", now]
+    for next_at, *asked in schedules.values_list(*columns)[:1]:
         return to_utc(next_at), to_utc(asked[0]) if asked else clock.read(schedules.db)
     return None
 
 
 def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[str]:
-    """Return the ids of those that have been due longest."""
+    """Return the ids of the schedules that have been due longest."""
     return list(schedules.filter(next_at__lte=at).values_list("pk", flat=True)[:most])
 
 
 def insert(rows: Iterable[Row], *, using: str) -> None:
-    """Insert rows, except those that somebody else has just inserted."""
+    """Insert rows, except those that another transaction has just inserted."""
     new = {row.id: row for row in sorted(rows)}
     # Leave out rows that exist. The caller can't see an unreadable one, and the upsert would fail when it
     # reads that row's columns back.
@@ -102,14 +103,14 @@ def overwrite(rows: Iterable[Row], *, using: str) -> None:
 
 
 def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
-    """Commit moves with their jobs, and return those that were made, by id.
+    """Commit the updates together with their jobs. Return the results of the applied ones, by schedule id.
 
-    This is the fence of schedules: a move is made only while its row is exactly as it was read. One whose
-    row, key or sequence somebody else has locked is left out.
+    This is the fence of schedules: an update is applied only if its row is still exactly as it was read. An
+    update is also skipped if another transaction has locked its row, key or sequence.
     """
     with writing(using), lock_wait(LOCK_WAIT, using):
         rows = rows_of(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
-        # Jobs that took so long to build that their schedule was found failing meanwhile still count.
+        # Also accept an update whose jobs took so long to build that the row was marked as failing meanwhile.
         mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}
         moves = [
             move
@@ -172,14 +173,14 @@ def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Enqu
 
 
 def _hurry(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
-    """Make jobs in the way due now if they wait for a retry, or were enqueued while the clock was ahead."""
+    """Make blocking jobs due now if they wait for a retry, or were enqueued while the clock was ahead."""
     met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
     jobs = Job.objects.using(using)
     later = jobs.filter(Q(failures__gt=0) | Q(enqueued_at__gt=at), state=JobState.READY.value, due_at__gt=at)
     queues = dict(
         skip_locked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue")
     )
-    # A handler that has snoozed has said itself when it wants to run, whatever has failed before.
+    # Leave snoozed jobs alone, even after earlier failures: their handlers have chosen when to run.
     last = Attempt.objects.filter(job_id=OuterRef("pk")).order_by("-number").values("outcome")[:1]
     snoozed = jobs.alias(last=Subquery(last)).filter(
         pk__in=queues, last=AttemptOutcome.SNOOZED, enqueued_at__lte=at
@@ -191,7 +192,7 @@ def _hurry(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
 
 
 def rewind(at: datetime, *, using: str) -> int:
-    """Make schedules count from now that a wrong clock has left far ahead, and return their number."""
+    """Reset to now the schedules that a wrong clock has left far in the future. Return their number."""
     if not _ahead(at, using).exists():  # on SQLite even an empty UPDATE waits for the write lock
         return 0
     at = clock.read(using)  # again, because this process may have been frozen for days

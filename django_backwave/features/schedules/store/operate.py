@@ -16,7 +16,7 @@ from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
-#: A function that gets the row under its lock, or None if it is new, and raises to refuse a change.
+#: A function that gets the locked row, or None for a new schedule, and raises to refuse the change.
 type Guard = Callable[[Row | None], None]
 
 #: The columns that define a stored schedule.
@@ -40,7 +40,7 @@ def put(new: Row, *, guard: Guard | None = None, actor: str, using: str) -> bool
         at = clock.read(using)
         after = row._replace(**definition, changed_at=at, changed_by=actor[:ACTOR_LENGTH])
         if row.failed_at:
-            after = after._replace(next_at=at)  # the change may be the cure
+            after = after._replace(next_at=at)  # retry now, because the change may have fixed the failure
         _write(row, after, at, using)
         before = "" if is_new else f"{row.job_name}, {row.rule} → "
         detail = f"{before}{after.job_name}, {after.rule}"
@@ -62,7 +62,7 @@ def remove(schedule_id: str, *, actor: str, using: str) -> bool:
 def override(
     seen: Row, rule: ScheduleRule | None, *, guard: Guard | None = None, actor: str, using: str
 ) -> bool:
-    """Set an operator's time, or take it back with None. Return whether anything changed."""
+    """Set an operator's rule, or remove it with None. Return whether anything changed."""
     with writing(using):
         row, at, text = _locked(seen, using), clock.read(using), rule.text if rule else None
         if guard:
@@ -92,7 +92,7 @@ def set_paused(seen: Row, paused: bool, *, actor: str, using: str) -> bool:
 
 
 def run_now(seen: Row, job: NewJob, *, actor: str, using: str) -> EnqueueResult:
-    """Enqueue a schedule's job outside its times, which stay as they are."""
+    """Enqueue a schedule's job now, without changing its regular times."""
     refuse_foreign_transaction(using)
     with writing(using):
         row = _locked(seen, using)
@@ -104,7 +104,7 @@ def run_now(seen: Row, job: NewJob, *, actor: str, using: str) -> EnqueueResult:
 
 
 def _locked(seen: Row, using: str) -> Row:
-    """Lock a row and read it again. A new schedule is inserted first; one that was removed stays so."""
+    """Lock a row and read it again. A new schedule is inserted first; a removed one is not recreated."""
     rows = waiting(schedules.by_ids([seen.id], using=using), using=using)
     found = schedules.rows_of(rows)
     if not found and seen.changed_at is None:

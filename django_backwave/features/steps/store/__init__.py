@@ -1,1 +1,1 @@
-"""The writes of steps: ``marks.py`` records them, ``events.py`` wakes jobs, ``operate.py`` is for people."""
+"""Writes for steps: ``marks.py`` records them, ``events.py`` wakes jobs, ``operate.py`` is for operators."""

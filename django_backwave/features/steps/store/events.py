@@ -1,9 +1,11 @@
 """Events, and the waking of jobs that wait for one (G19).
 
-A sender only inserts a row, so its transaction holds up no worker. An event stays ``fresh`` until somebody
-has seen it while holding the row of its job, and that job was not running. Then the job was woken, or its
-next attempt will find the event. The sender tries this after its commit, and a worker when it settles a job
-that waits. Both only save time: the sweep alone is enough.
+A sender only inserts a row, so its transaction blocks no worker. An event stays ``fresh`` until
+``wake_waiting_jobs`` has seen it while the job's row was locked and the job was not running. By then either
+the job was woken, or its next attempt will find the event.
+
+The sender tries to wake the job after its commit, and so does a worker that settles a waiting job. Both only
+save time: the sweep alone would be enough.
 """
 
 from collections import defaultdict
@@ -46,19 +48,19 @@ def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | Non
 
 
 def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
-    with suppress(DatabaseError, InterfaceError), dropping_lost(using):  # the event is committed
+    with suppress(DatabaseError, InterfaceError), dropping_lost(using):  # the sweep will wake the job
         wake([job_id], using=using, now=now)
 
 
 def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, using: str) -> bool:
-    """Whether an unfinished job is past its wait for an event, or has its answer already.
+    """Whether an unfinished job is past its wait for an event, or already has an answer to that wait.
 
-    If it is in that wait, that can't time out until the open transaction ends. ``rivals`` returns those of
-    some events that may answer the same wait.
+    If the job is in that wait, the wait can't time out until the open transaction ends. ``rivals`` filters a
+    set of event names down to those that may answer the same wait.
     """
     steps.lock_senders(job_id, using=using)
     steps.lock_waits(job_id, using=using)
-    # The events first: one that is received meanwhile is then seen in its step.
+    # Read the events first. An event that is received in between then shows up in its step.
     sent = set(of(job_id, using).values_list("name", flat=True))
     found = [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
     receives = [each for each in found if each.kind == Kind.RECEIVE]
@@ -69,7 +71,7 @@ def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, 
 
 
 def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
-    """Return the id, name and JSON text of the event that a job receives next by one of these names."""
+    """Return the id, name and JSON value of a job's oldest event with one of these names."""
     return of(job_id, using).filter(name__in=names).values_list("pk", "name", as_text("value")).first()
 
 
@@ -79,7 +81,7 @@ def remove(event_id: int, *, using: str) -> None:
 
 
 def awaited(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
-    """Return each of these jobs that waits for an event, with the event's name."""
+    """Return a ``(job id, event name)`` pair for each event that one of these jobs waits for."""
     return {
         (each.job_id, name)
         for each in steps.waits_of(job_ids, using)
@@ -88,7 +90,7 @@ def awaited(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
 
 
 def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> bool:
-    """Make jobs due that wait for one of their fresh events, and return whether there were any."""
+    """Make due each job that waits for one of its fresh events. Return whether any job was woken."""
     if not job_ids:
         return False
     with writing(using):
@@ -110,22 +112,22 @@ def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) 
 
 
 def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the query for the events at which a ``Sweeper`` looks."""
+    """Return the query for the events that an ``EventSweeper`` has to process."""
     return [_fresh(using).order_by("pk")]
 
 
 def _fresh(using: str) -> Readable[Event]:
-    return Event.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+    return Event.objects.using(using).filter(fresh__in=[True])  # ``fresh=True`` would not use the index
 
 
 class Sweeper:
-    """One worker's sweeps. It remembers how far they have come among the fresh events."""
+    """Pages through the fresh events for one worker, and remembers its position between sweeps."""
 
     def __init__(self) -> None:
         self._fresh = Pager(queries.BATCH)
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
-        """Wake the jobs of a slice of fresh events. Return whether any woke, and whether there are more."""
+        """Wake the jobs of one batch of fresh events. Return whether any woke, and whether more remain."""
         found = self._fresh.next(_fresh(using).only("job_id").readable(), "job_id")
         states = queries.states(set(found.values()), using)
         for event_id, job_id in found.items():
@@ -136,13 +138,13 @@ class Sweeper:
 
 
 def without_job(using: str) -> Readable[Event]:
-    """Return the events whose jobs a release without events has pruned."""
+    """Return the events whose jobs were pruned by an older release that didn't know about events."""
     return Event.objects.using(using).filter(~Exists(Job.objects.filter(pk=OuterRef("job_id"))))
 
 
 def prune(*, using: str) -> int:
     """Delete the events without a job, and return how many."""
     ids = list(without_job(using).values_list("pk", flat=True))
-    for event_id in ids:  # one by one, or MySQL may walk the table and wait for a sender
+    for event_id in ids:  # one by one, or MySQL may scan the table and wait for a sender's lock
         remove(event_id, using=using)
     return len(ids)

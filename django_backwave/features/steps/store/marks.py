@@ -1,4 +1,4 @@
-"""The marks of steps: how an attempt reads and writes them, and what operations change of them."""
+"""Queries for the marks of steps: an attempt's reads and writes, and the changes that operations make."""
 
 from collections.abc import Collection
 from contextlib import suppress
@@ -28,14 +28,15 @@ def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
 
 
 def in_order(steps: Readable[Mark]) -> Readable[Mark]:
-    """Order steps by when they were last written. An attempt ends at one that stays open."""
+    """Order steps by when they were last written. An open step is the last of its attempt."""
     return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
 
 
 def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
-    """Return a job's steps in the order in which they began; None if this connection doesn't see the attempt.
+    """Return a job's steps in the order in which they began; None if this connection can't see the attempt.
 
-    Then the attempt is over, or the snapshot is old, as on SQLite while a query's iterator is alive.
+    None means that the attempt is over, or that the connection reads an old snapshot. The latter happens on
+    SQLite while a query's iterator is alive.
     """
     rows = _load([key.job_id], key.attempt, using=using)
     found = [_record(*columns) for pk, *columns in sorted(rows) if pk is not None]
@@ -45,7 +46,7 @@ def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
 def record_of(mark: Mark) -> StepRecord:
     """Return the step in a mark, without its result.
 
-    A ``detail`` that an edit by hand has spoilt is left out, so that one row stops no page and no sweep.
+    A ``detail`` that was corrupted by a manual edit is dropped, so that one row breaks no page and no sweep.
     """
     columns = mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until
     with suppress(ValueError, TypeError, RecursionError):
@@ -79,7 +80,7 @@ def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
 
 
 def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
-    """Write a step's mark by one statement, and return whether the fence let it through (G19)."""
+    """Write a step's mark in one statement, and return whether the fence allowed it (G19)."""
     values: dict[str, Any] = step._asdict() | {
         "detail": encode_json(dict(step.detail)) if step.detail else None
     }
@@ -91,10 +92,10 @@ def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: date
 def start_afresh(
     key: AttemptKey, max_attempts: int, *, worker: str, using: str, now: datetime | None = None
 ) -> None:
-    """Give a job that has advanced all its tries again.
+    """Reset the failures of a job that has made progress, and set its ``max_attempts``.
 
-    This also drops its expiry. The job may have got one before its handler had steps, and must not be
-    cancelled in a wait.
+    This also removes the job's expiry. The job may have been given one before its handler had steps, and
+    must not be cancelled during a wait.
     """
     with by_primary_key(using):
         fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
@@ -108,16 +109,16 @@ def waits_of(job_ids: Collection[UUID], using: str) -> list[Mark]:
 
 
 def lock_senders(job_id: UUID, *, using: str) -> None:
-    """Wait for the open transactions that have called this for a job, and let later ones wait for this one.
+    """Take a lock per job that serializes the senders of events until their transactions end.
 
-    Before its wait a job has no row to lock but its own, which its worker needs. So this inserts a mark and
-    deletes it again: the unique index keeps out the same mark until the transaction ends. The mark is no
-    job's, so that MySQL locks no gap into which a worker inserts.
+    Before its wait, a job has no row to lock except its own, which its worker needs. So this inserts a mark
+    and deletes it again: the unique index blocks the same insert until the transaction ends. The mark belongs
+    to no job, so that MySQL locks no gap into which a worker inserts.
     """
     turn = Mark(job_id=NOBODY, name=str(job_id), attempt=0, begun_at=clock.instant(using, None))
     has_target = connections[using].features.supports_update_conflicts_with_target
     rows = Mark.objects.using(using)
-    # After a plain insert, two that wait would deadlock on MySQL.
+    # An upsert, because with a plain insert two waiting senders would deadlock on MySQL.
     rows.bulk_create(
         [turn],
         update_conflicts=True,
@@ -128,20 +129,17 @@ def lock_senders(job_id: UUID, *, using: str) -> None:
 
 
 def lock_waits(job_id: UUID, *, using: str) -> None:
-    """Lock a job's open receives, so that one can't time out while a sender's transaction counts on it."""
+    """Lock a job's open receives, so that none can time out while a sender's transaction relies on it."""
     if ids := [mark.pk for mark in waits_of([job_id], using)]:
-        list(
-            waiting(Mark.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using).values_list(
-                "pk"
-            )
-        )
+        rows = Mark.objects.using(using).filter(pk__in=ids).order_by("pk")
+        list(waiting(rows, using=using).values_list("pk"))
 
 
-# For operators, who have locked the jobs.
+# Called by operations, which have already locked the jobs.
 
 
 def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let each job try its last step again, if that has failed. A failure that a step has followed stays."""
+    """Let each job retry its last step, if that failed. A failure that was followed by another step stays."""
     failed = set(of(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
     last = dict(in_order(of(failed, using)).values_list("job_id", "pk"))
     again = Mark.objects.using(using).filter(pk__in=last.values(), error__isnull=False)
@@ -149,7 +147,7 @@ def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
 
 
 def move_waits(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
-    """Let the sleeps of these jobs end when the jobs are due, and their waits for events no sooner."""
+    """Make these jobs' sleeps end at ``until``, and their waits for events end no sooner than that."""
     moving = Q(kind=Kind.SLEEP) | Q(kind=Kind.RECEIVE, until__lt=until)
     waits = list(of(job_ids, using).filter(moving, done_at=None).values_list("pk", flat=True))
     Mark.objects.using(using).filter(pk__in=waits).update(until=until)

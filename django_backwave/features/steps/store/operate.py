@@ -14,7 +14,7 @@ from django_backwave.store.operate.actions import locked_states, record
 def send(
     job_ids: Iterable[UUID], *, name: str, value: str, actor: str = "", using: str
 ) -> dict[UUID, SendResult]:
-    """Send an event to each job that waits for it and has none yet, so that a double click sends one."""
+    """Send an event to each job that waits for it and doesn't have it yet, so a double click sends one."""
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
         states = locked_states(ids, using)
