@@ -1,12 +1,14 @@
 """Messages to and from RabbitMQ (G16, G17). docs/rabbitmq.md is the manual.
 
-- Out: ``publishing.py`` checks a message with ``outgoing_validation.py`` and writes a job. ``sending.py`` is that job,
-  and ``sequences.py`` the one for messages in order. ``add_on.py`` gives a worker one of the ``current_link.py``.
-- In: ``receivers.py`` has ``@on_message``, and ``consuming/`` is the process that calls those handlers.
-  ``incoming.py`` is their message, ``handler_validation.py`` checks them, and ``duplicates.py`` logs what is left out.
-- ``first_time.py`` recognises copies from other sources, and ``content.py`` reads charsets and compression.
+- Outgoing: ``publishing.py`` checks a message with ``outgoing_validation.py`` and enqueues a job to send it.
+  ``sending.py`` has that job, and ``sequences.py`` the job for ordered messages. ``add_on.py`` gives a worker
+  its link to RabbitMQ, which jobs find through ``current_link.py``.
+- Incoming: ``receivers.py`` has ``@on_message``, and ``consuming/`` is the process that calls those handlers.
+  ``incoming.py`` has ``Message``, ``handler_validation.py`` checks the handlers, and ``duplicates.py`` logs
+  the duplicates that are skipped.
+- ``first_time.py`` detects duplicates from other sources. ``content.py`` handles charsets and compression.
 - ``store/`` has the writes, ``reads.py`` serves monitoring, and ``broker_settings.py`` reads the setting.
-- Only ``rabbit/`` imports pika, and only workers, consumers and the doctor load that.
+- Only ``rabbit/`` imports pika, and only workers, consumers and the doctor load that folder.
 """
 
 from importlib import import_module
@@ -21,7 +23,7 @@ __all__ = ["Message", "apublish", "on_message", "publish", "publish_many"]
 
 
 def __getattr__(name: str) -> Any:
-    """Load a name on first use. These need the models, and ``first_time.py`` must load without them."""
+    """Import a public name on first use. They need the models, and ``first_time.py`` must load without."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = {"Message": "incoming", "on_message": "receivers"}.get(name, "publishing")

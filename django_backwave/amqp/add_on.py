@@ -1,4 +1,4 @@
-"""Gives a worker its link to RabbitMQ, and prunes what messages leave behind."""
+"""Gives a worker its link to RabbitMQ, and runs the maintenance tasks for messages."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,21 +14,21 @@ from django_backwave.worker.add_on import AddOn, Swept
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
-#: Seconds for which a drain waits for RabbitMQ at its start. Without the link it sends no messages.
+#: How long a draining worker waits for RabbitMQ at startup. Without the link it sends no messages.
 LINK_WITHIN = 10.0
 
-#: Seconds between two searches for sequences that have lost their flush. Their messages wait meanwhile.
+#: The time between two searches for sequences without a flush job. Their messages wait until then.
 REVIVE_EVERY = 60.0
 
 
 class Messages(AddOn):
-    """The link tells the heartbeat when RabbitMQ has gone away or come back."""
+    """Owns the link, which triggers a heartbeat whenever RabbitMQ becomes unavailable or available again."""
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
         self._link = link_from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
-        self._sequence = ""  # how far the search for sequences without a flush has come
+        self._sequence = ""  # where the next search for sequences without a flush begins
         self._revive_at = clock.monotonic() + REVIVE_EVERY * clock.random()
 
     @contextmanager
@@ -43,28 +43,28 @@ class Messages(AddOn):
             self._link.open(wait=LINK_WITHIN if self.runtime.options.drain else 0.0)
 
     def sweep(self) -> Swept:
-        """Give a flush to the sequences that have lost theirs, if that is due."""
+        """Periodically enqueue a flush job for the sequences that have lost theirs."""
         if clock.monotonic() >= self._revive_at:
             self._revive_at = clock.monotonic() + REVIVE_EVERY
             self._sequence = sequences.revive(after=self._sequence, using=self.runtime.using)
         return Swept()
 
     def prune(self) -> bool:
-        """Forget old messages."""
+        """Delete one batch of old records of received messages. Return whether more may remain."""
         return inbox.prune(keep=self._keep_received, using=self.runtime.using) >= inbox.SLICE
 
     def closed_queues(self) -> set[str]:
-        """Return the queue of messages while RabbitMQ is away, because each would take a slot in vain."""
+        """Close the queue ``messages`` while RabbitMQ is unavailable: its jobs would only waste slots."""
         return {MESSAGES} if self._link.away_since else set()
 
     def announced(self) -> dict[str, Any]:
-        """Return for how long RabbitMQ has been away, if it is."""
+        """Return for how long RabbitMQ has been unavailable, if it is."""
         since = self._link.away_since
         return {"link_away_for": clock.monotonic() - since} if since else {}
 
 
 def link_from_settings(changed: Callable[[], None]) -> current_link.Link:
-    """Return a link that calls ``changed`` when RabbitMQ goes away or comes back."""
+    """Return a link that calls ``changed`` when RabbitMQ becomes unavailable or available again."""
     if (broker := configured()) is None:
         return current_link.Link(changed)
     from django_backwave.amqp.rabbit.link import RabbitLink

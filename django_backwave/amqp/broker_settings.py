@@ -1,4 +1,4 @@
-"""Reads ``BACKWAVE["RABBITMQ"]``. No message here repeats a value, because one may hold the password."""
+"""Reads ``BACKWAVE["RABBITMQ"]``. Error messages never quote a value, because it may hold the password."""
 
 from dataclasses import dataclass, field
 from ssl import SSLContext

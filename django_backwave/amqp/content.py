@@ -1,4 +1,4 @@
-"""Charsets and compression, as a message declares them. Whatever can't be read raises ValueError."""
+"""Handles the charset and compression that a message declares. Unreadable content raises ValueError."""
 
 import codecs
 import gzip
@@ -10,10 +10,10 @@ from functools import lru_cache
 from io import BytesIO
 from typing import NamedTuple
 
-#: The most bytes that a body may unpack to. A few kilobytes of gzip can hold gigabytes.
+#: The most bytes that a body may decompress to. A few kilobytes of gzip can hold gigabytes.
 MOST_UNPACKED = 64 * 2**20
 
-#: By the names of HTTP. Both are read under either name, because senders mix them up.
+#: Keyed by HTTP's names. On reading, both formats are accepted under any name, because senders mix them up.
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": lambda data: gzip.compress(data, mtime=0),
     "x-gzip": lambda data: gzip.compress(data, mtime=0),
@@ -21,26 +21,26 @@ PACKERS: dict[str, Callable[[bytes], bytes]] = {
     "zlib": zlib.compress,
 }
 
-#: These say that nothing is encoded. Some senders put the kind of content there, or a media type.
+#: Values of ``content_encoding`` that mean "not encoded". Some senders put the kind of content there.
 _PLAIN = ("", "identity", "none", "binary", "7bit", "8bit", "string", "text", "plain", "json", "xml")
 
-#: Python decodes these, but they are no charsets, and some take quadratic time.
+#: Python has codecs of these names, but they are not charsets, and some take quadratic time.
 _NO_CHARSETS = ("idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape")
 
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([^"';\s]*)""", re.IGNORECASE)
 
 
 class Declared(NamedTuple):
-    """What ``content_type`` and ``content_encoding`` say. ``packed`` is in the order of packing."""
+    """The charset, the compressions in the order of their use, and the unknown encodings of a message."""
 
     charset: str
     packed: tuple[str, ...]
     unknown: tuple[str, ...]
 
 
-@lru_cache(maxsize=256)  # nearly all messages declare the same
+@lru_cache(maxsize=256)  # nearly all messages have the same values
 def declared(content_type: str, content_encoding: str) -> Declared:
-    """Read both properties. kombu names the charset in the second, and Spring writes ``gzip:UTF-8``."""
+    """Parse both properties. kombu puts the charset in the second, and Spring writes ``gzip:UTF-8`` there."""
     words = [word.strip().lower() for word in re.split("[,:]", content_encoding)]
     others = [word for word in words if word not in (*PACKERS, *_PLAIN) and "/" not in word]
     charsets = [word for word in others if _codec(word)]
@@ -55,7 +55,7 @@ def declared(content_type: str, content_encoding: str) -> Declared:
 def _codec(charset: str) -> str | None:
     with suppress(LookupError, ValueError):
         if charset.isascii() and (name := codecs.lookup(charset).name) not in _NO_CHARSETS:
-            "a".encode(name)  # which refuses base64, hex and the like
+            "a".encode(name)  # raises for codecs such as base64 and hex, which are not charsets
             return name
     return None
 
@@ -67,7 +67,7 @@ def _known(charset: str) -> str:
 
 
 def packed(text: str, how: Declared) -> bytes:
-    """Return the bytes that go out for a text."""
+    """Encode a string in the declared charset, and apply the declared compressions."""
     data = text.encode(_known(how.charset))
     for name in how.packed:
         data = PACKERS[name](data)
@@ -75,7 +75,7 @@ def packed(text: str, how: Declared) -> bytes:
 
 
 def unpacked(data: bytes, name: str) -> bytes:
-    """Return what gzip, zlib or bare deflate has packed. ``name`` is what the message calls it."""
+    """Decompress gzip, zlib or raw deflate data. ``name`` is the declared format, for error messages."""
     try:
         plain = _gunzipped(data) if data.startswith(b"\x1f\x8b") else _inflated(data)
     except (OSError, EOFError, zlib.error) as error:
@@ -103,10 +103,10 @@ def _inflated(data: bytes) -> bytes:
 
 
 def text(data: bytes, charset: str) -> str:
-    """Return the text of unpacked bytes, without a byte order mark."""
+    """Decode uncompressed bytes to a string, without a byte order mark."""
     codec = _known(charset)
-    if codec == "ascii":  # many senders say so of any text
+    if codec == "ascii":  # many senders declare ASCII for any text
         codec = "utf-8"
     elif codec in ("utf-16", "utf-32") and not data.startswith((b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff")):
-        codec += "-be" if data.startswith(b"\0") else "-le"  # without a mark, Java and .NET disagree
+        codec += "-be" if data.startswith(b"\0") else "-le"  # guess: Java and .NET differ without a BOM
     return data.decode(codec).removeprefix("\ufeff")

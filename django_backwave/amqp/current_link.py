@@ -1,4 +1,4 @@
-"""The link: the one way from this process to RabbitMQ. A worker sets it, and ``run_jobs()`` replaces it."""
+"""Holds the *link* over which this process sends to RabbitMQ. A worker sets it; ``run_jobs()`` fakes it."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,9 +16,10 @@ type Answers = list[Exception | None]
 
 
 class Link:
-    """The link of a process without a broker. ``rabbit/link.py`` has the real one.
+    """The base class, and the link of a process without a broker. ``rabbit/link.py`` has the real one.
 
-    It counts as away only after a message has needed it: a project may have its own queue ``messages``.
+    This link counts as unavailable only after a message has needed it, because a project may have its own
+    queue named ``messages``.
     """
 
     def __init__(self, changed: Callable[[], None] = lambda: None) -> None:
@@ -26,13 +27,13 @@ class Link:
         self.away_since: float | None = None  # by the monotonic clock
 
     def open(self, *, wait: float = 0.0) -> None:
-        """Begin to connect, and wait some seconds for the first try."""
+        """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
 
     def close(self) -> None:
         """End the connection."""
 
     def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
-        """Send messages, and wait some seconds for the answers. ``waits`` may end that by raising."""
+        """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
         error = BrokerUnavailable("BACKWAVE['RABBITMQ'] is not set in this worker")
         if self.away_since is None:
             self._is_away(error)
@@ -65,7 +66,7 @@ def in_use(link: Link) -> Iterator[None]:
 
 
 def _forget() -> None:
-    """A forked child has the link but not its thread, and would wait for it in vain."""
+    """A forked child inherits the link but not the link's thread, and would wait for that thread in vain."""
     global _link
     _link = None
 

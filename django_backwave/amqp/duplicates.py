@@ -1,4 +1,4 @@
-"""Logs and counts the messages that are left out as copies. One with other content may be no copy at all."""
+"""Logs and counts the messages that are skipped as duplicates, and warns if their content differs."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -13,7 +13,7 @@ from django_backwave.store import tally
 
 
 class Copy(NamedTuple):
-    """A message that is left out: its id, the row that remembers the first one, and its own digest."""
+    """A skipped message: its id, the id of the original's ``Received`` row, and its own digest."""
 
     id: str
     row: UUID
@@ -21,7 +21,7 @@ class Copy(NamedTuple):
 
 
 def record(queue: str, copies: Sequence[Copy], *, using: str) -> None:
-    """Compare copies with their first messages, count them, and log each."""
+    """Compare duplicates with their originals, count them, and log each."""
     first = _digests({each.row for each in copies}, using)
     differs = [first.get(each.row, each.digest) != each.digest for each in copies]
     tally.add_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
@@ -39,10 +39,10 @@ def record(queue: str, copies: Sequence[Copy], *, using: str) -> None:
 
 
 def _digests(rows: Collection[UUID], using: str) -> dict[UUID, int]:
-    """Return what is known of the first messages, be they applied or still in their jobs."""
+    """Return the digests of the original messages, whether those were applied or are still in their jobs."""
     found = inbox.digests(rows, using=using)
     for row, job in inbox.jobs_of({*rows} - found.keys(), using=using).items():
-        with suppress(LookupError, TypeError, ValueError, AttributeError):  # it was edited by hand
+        with suppress(LookupError, TypeError, ValueError, AttributeError):  # the job was edited by hand
             apart = (job.headers or {}).get(PROPERTIES, {})
             found[row] = Message.from_stored(job.payload["args"][0], apart).digest()
     return found

@@ -1,4 +1,4 @@
-"""``first_time()``: recognises the copies of a webhook, or of another broker's message."""
+"""``first_time()``: detects duplicate deliveries of a webhook, or of another broker's message."""
 
 from uuid import UUID
 
@@ -17,8 +17,8 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 def first_time(source: str, message_id: str | int | UUID, *, using: str | None = None) -> bool:
     """Remember a message in the open transaction, and return whether it is new (G17).
 
-    It waits while another transaction has the same message. Raises NotAtomic outside a transaction on
-    ``using``.
+    The call waits while another open transaction has the same message. Raises NotAtomic outside a transaction
+    on ``using``.
 
     Args:
         source: Who sent the message, such as "stripe". Each source has its own ids.
@@ -50,7 +50,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
 
 
 def id_as_text(value: object, what: str) -> str:
-    """Return a message's id as text. An empty one is refused: it would make all messages copies."""
+    """Return a message's id as a string. An empty id is refused: it would make all messages duplicates."""
     if isinstance(value, str | int | UUID) and not isinstance(value, bool) and str(value).strip():
         return str(value)
     raise InvalidMessage(f"{what} must be a text, a whole number or a UUID, got {shown(value)}.")

@@ -1,4 +1,4 @@
-"""Refuses handlers of messages whose body would not run: a call only makes a coroutine or a generator."""
+"""Rejects message handlers whose body would never run, because a call only makes a coroutine or generator."""
 
 import inspect
 import re
@@ -26,14 +26,14 @@ _NOT_RUN = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
 #: A decorator that uses such a name may run the coroutine itself, as with asyncio.run or async_to_sync.
 _RUNNER = re.compile("run|sync", re.IGNORECASE)
 
-#: Layers of decorators that are looked through. A mock has no last one.
+#: The most layers of decorators that are unwrapped. A mock would have infinitely many.
 _DEEPEST = 50
 
 
 def check(function: Any, what: str) -> None:
-    """Raise InvalidJob unless it takes the message, and no layer shows a coroutine or a generator."""
+    """Raise InvalidJob unless the function takes one argument, and wraps no coroutine or generator."""
     try:
-        with suppress(ValueError):  # it has no signature, as with async_to_sync
+        with suppress(ValueError):  # the function has no signature, as with async_to_sync
             registry.signature_of(function).bind(None)
     except TypeError:
         raise InvalidJob(
@@ -68,26 +68,26 @@ def _layers(function: Any) -> Iterator[Any]:
 
 
 def _runs_coroutines(layer: Any) -> bool:
-    """A guess in the decorator's favour. If it is wrong, ``require_done`` sees that at the first message."""
+    """Guess whether a decorator runs coroutines. ``reject_lazy_result`` catches a wrong guess later."""
     names = layer.__code__.co_names if inspect.isfunction(layer) else ()
     return any(map(_RUNNER.search, names)) or any(isinstance(each, AsyncToSync) for each in _held_by(layer))
 
 
 def _held_by(function: Any) -> Iterator[Any]:
     for cell in (function.__closure__ or ()) if inspect.isfunction(function) else ():
-        with suppress(ValueError):  # it has no value yet
+        with suppress(ValueError):  # the variable has no value yet
             yield cell.cell_contents
 
 
 def require_done(returned: Any, handler: Any) -> None:
-    """Raise InvalidOutput if a handler has returned its work instead of doing it, also in a container."""
+    """Raise InvalidOutput if a handler has returned a coroutine or a generator, even inside a container."""
     if returned is None:
         return
     parts = returned.values() if isinstance(returned, dict) else returned
     found = parts if isinstance(returned, dict | list | tuple | set) else [returned]
     if lazy := [each for each in found if isinstance(each, _NOT_RUN)]:
         for each in filter(inspect.iscoroutine, lazy):
-            each.close()  # or Python would warn of the same
+            each.close()  # otherwise Python would also warn that it was never awaited
         raise InvalidOutput(
             f"{path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, so the message was "
             f"not applied. {_REMEDY}"

@@ -1,4 +1,4 @@
-"""A message that has come in. It is the same in a consumer and in the job that it may become."""
+"""An incoming message. It is the same in a consumer and in the job that the message may become."""
 
 import math
 from base64 import b64decode, b64encode
@@ -16,7 +16,7 @@ from django_backwave.core.bridge import is_json
 from django_backwave.core.jsontext import decode_json
 from django_backwave.logs import warn_once
 
-#: The fields in a job's argument. Workers of 0.2.0 refuse any other there, so the rest is stored apart.
+#: The fields stored in a job's argument. Workers of 0.2.0 refuse any others there, so those go in a header.
 _IN_ARGUMENT = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
 _APART = ("content_encoding", "reply_to", "app_id", "timestamp")
 
@@ -46,7 +46,7 @@ class Message:
         try:
             return decode_json(content.text(self.unpacked, self._declared.charset))
         except ValueError:
-            with suppress(ValueError):  # nothing parses as JSON by chance, so the label is wrong
+            with suppress(ValueError):  # if the raw bytes parse as JSON, the declared encoding is wrong
                 value = decode_json(content.text(self.raw, "utf-8"))
                 line = "action=mislabelled content_type=%s content_encoding=%s: the body is plain UTF-8 JSON"
                 warn_once(logger, line, self.content_type, self.content_encoding)
@@ -71,21 +71,22 @@ class Message:
         kombu = str(self.headers.get("compression"))  # such as application/x-gzip
         packed = kombu.partition("/")[2] if kombu.startswith("application/") else ""
         declared = content.declared(self.content_type, self.content_encoding)
-        if packed and not declared.packed:  # a sender may say it in both ways
+        if packed and not declared.packed:  # a sender may declare the compression in both places
             return content.declared(self.content_type, f"{self.content_encoding},{packed}")
         return declared
 
     def digest(self) -> int:
-        """Return a number that true copies share. It leaves out headers, which each try may change."""
+        """Return a hash that true duplicates share. It excludes the headers, which may change on a resend."""
         data = self.raw
         with suppress(ValueError):
-            # gzip writes the time into what it packs. Of a copy, or a whole batch would stay unpacked.
+            # Hash the decompressed body, because gzip includes a timestamp. Decompress a copy of the message,
+            # or the cached bodies of a whole batch would stay in memory.
             data = replace(self).unpacked if self._declared.packed else data
         kind = f"{self.routing_key}\0{self.type}\0".encode(errors="surrogatepass")
         return int.from_bytes(blake2b(kind + data, digest_size=8).digest(), signed=True)
 
     def stored(self) -> dict[str, Any]:
-        """Return it as a job's argument. A body that is no text becomes base64."""
+        """Return the message as a job's argument. A body that is not text is encoded as base64."""
         values = {name: getattr(self, name) for name in _IN_ARGUMENT}
         with suppress(UnicodeDecodeError):
             if b"\0" not in self.raw:
@@ -93,12 +94,12 @@ class Message:
         return values | {"base64": b64encode(self.raw).decode()}
 
     def stored_apart(self) -> dict[str, str]:
-        """Return the properties that ``stored`` leaves out, as far as they are set."""
+        """Return the non-empty properties that ``stored`` leaves out."""
         return {name: as_json(value) for name in _APART if (value := getattr(self, name))}
 
     @classmethod
     def from_stored(cls, stored: Mapping[str, Any], apart: Mapping[str, Any]) -> Self:
-        """Return the message that ``stored`` and ``stored_apart`` made these of."""
+        """Rebuild a message from the results of ``stored`` and ``stored_apart``."""
         values = {name: each for name, each in {**stored, **apart}.items() if name in _IN_ARGUMENT + _APART}
         if "timestamp" in values:
             values["timestamp"] = datetime.fromisoformat(values["timestamp"])
@@ -106,7 +107,7 @@ class Message:
 
 
 def as_instant(timestamp: int | None) -> datetime | None:
-    """Return AMQP's timestamp. It should be seconds, but ``Date.now()`` and the like give smaller units."""
+    """Convert AMQP's timestamp. It should be in seconds, but senders also use smaller units."""
     if not timestamp:
         return None
     per_second = next(unit for unit in (1, 10**3, 10**6, 10**9) if timestamp < 10**11 * unit)
@@ -114,7 +115,7 @@ def as_instant(timestamp: int | None) -> datetime | None:
 
 
 def as_json(value: Any) -> Any:
-    """Return a value of AMQP as one that a job can store. What JSON lacks becomes text."""
+    """Convert an AMQP value to one that a job can store. Types that JSON lacks become strings."""
     match value:
         case bytes():
             return as_json(value.decode(errors="backslashreplace"))

@@ -1,4 +1,4 @@
-"""Checks a message before it is stored, because a worker could do nothing about one that AMQP can't hold."""
+"""Validates a message before it is stored, because a worker can't fix one that AMQP can't represent."""
 
 import json
 from base64 import b64decode, b64encode
@@ -18,16 +18,19 @@ from django_backwave.logs import get_logger
 
 logger = get_logger("rabbitmq")
 
-#: Bytes of AMQP's short strings, and of all headers as JSON. They must fit into one frame of 128 KiB.
-SHORT, HEADERS_SIZE = 255, 16 * 1024
+#: The size limit of AMQP's short strings.
+SHORT = 255
 
-#: Levels of lists and dicts in a header.
+#: The size limit of all headers as JSON. They must fit into one frame of 128 KiB.
+HEADERS_SIZE = 16 * 1024
+
+#: The most levels of nested lists and dicts in a header.
 DEEPEST = 10
 
 #: RabbitMQ refuses a longer expiration.
 LONGEST_EXPIRATION = timedelta(days=3650)
 
-#: RabbitMQ's direct reply-to: the name that a requester gives, and the start of what the other side gets.
+#: RabbitMQ's direct reply-to. A requester gives this name, and the receiver gets a name that starts with it.
 _DIRECT_REPLY = "amq.rabbitmq.reply-to"
 
 
@@ -46,14 +49,14 @@ class Properties(TypedDict, total=False):
 
 
 def properties(given: Properties) -> dict[str, Any]:
-    """Return the fields that the messages of one call share. Raises InvalidMessage."""
+    """Return the validated properties that the messages of one call share. Raises InvalidMessage."""
     for name in given.keys() - _CHECKS.keys():
         raise TypeError(f"A message has no option {name!r}. There are: {', '.join(_CHECKS)}.")
     return {name: _CHECKS[name](value, name) for name, value in given.items()}
 
 
 def checked(id: str, exchange: Any, routing_key: Any, body: Any, shared: dict[str, Any]) -> Outbound:
-    """Return a message with the ``properties`` in ``shared``. Raises InvalidMessage."""
+    """Return a validated message with the properties in ``shared``. Raises InvalidMessage."""
     exchange, routing_key = _short(exchange, "exchange"), _short(routing_key, "routing_key")
     fields = shared | _body(body, shared.get("content_type", JSON), shared.get("content_encoding", ""))
     if not exchange and routing_key.startswith(f"{_DIRECT_REPLY}."):
@@ -62,12 +65,12 @@ def checked(id: str, exchange: Any, routing_key: Any, body: Any, shared: dict[st
 
 
 def data_of(message: Outbound) -> bytes:
-    """Return the bytes that go out."""
+    """Return the message's body as the bytes to send."""
     if message.base64:
         return b64decode(message.body)
     try:
         return content.packed(message.body, content.declared(message.content_type, message.content_encoding))
-    except ValueError:  # only 0.2 has stored such a text, and it sent every text as UTF-8
+    except ValueError:  # only release 0.2 stored such a text, and it sent every text as UTF-8
         logger.warning(
             "action=charset_ignored message=%s content_type=%r: the charset is unknown or can't hold the "
             "text, which is sent as UTF-8",
@@ -89,7 +92,7 @@ def _body(body: Any, content_type: str, content_encoding: str) -> dict[str, Any]
         )
     text = _text(body, content_type)
     if as_json and not declared.charset.lower().startswith("utf"):
-        text = json.dumps(decode_json(text), separators=(",", ":"))  # its escapes fit every charset
+        text = json.dumps(decode_json(text), separators=(",", ":"))  # ASCII escapes fit every charset
     try:
         content.packed(text, declared._replace(packed=()))
     except UnicodeEncodeError as error:

@@ -19,11 +19,14 @@ from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 
-#: The most messages in one job. They are in flight together.
+#: The messages of one job are all in flight together.
 PER_JOB = 1_000
 
-#: Bytes that a job's payload needs beside its messages, and that an id needs.
-_FRAME, _ID = 25, 41
+#: The bytes that a job's payload needs in addition to its messages.
+_FRAME = 25
+
+#: The bytes that are reserved for each message's id.
+_ID = 41
 
 
 def publish(
@@ -74,14 +77,14 @@ def publish(
             checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
         message = outgoing_validation.checked(str(id), exchange, routing_key, body, shared)
         _size(message, conf.size("MAX_PAYLOAD"))
-        of_job = hooks.headers_for(send if sequence is None else sequences.flush)
+        job_headers = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
-            job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=of_job)
+            job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=job_headers)
             builtin_jobs.insert([job], enqueuing, using=using)
             enqueuing.receipt(id)
-        else:  # one flush sends the messages of many traces, so each keeps its own
-            stored = traced(message, decode_json(of_job or "{}")).stored()
-            outgoing.append(sequence, stored, sequences.flush_of(sequence, headers=of_job), using=using)
+        else:  # one flush sends the messages of many traces, so each message stores its own trace
+            stored = traced(message, decode_json(job_headers or "{}")).stored()
+            outgoing.append(sequence, stored, sequences.flush_of(sequence, headers=job_headers), using=using)
     return message.id
 
 
@@ -119,8 +122,8 @@ def publish_many(
         using, shared = _database(using), outgoing_validation.properties(properties)
         parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
         if parts:
-            of_jobs = hooks.headers_for(send, len(parts))
-            jobs = [builtin_jobs.new_job(send, part, id=id, headers=of_jobs) for id, part in parts]
+            job_headers = hooks.headers_for(send, len(parts))
+            jobs = [builtin_jobs.new_job(send, part, id=id, headers=job_headers) for id, part in parts]
             builtin_jobs.insert(jobs, enqueuing, using=using)
             enqueuing.receipt(jobs[0].id)
     return [message["id"] for _, part in parts for message in part]
@@ -131,7 +134,7 @@ def _database(using: str | None) -> str:
 
 
 def _parts(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:
-    """Check messages, and yield as many at a time as one job takes."""
+    """Validate the messages, and yield them in groups that each fit into one job."""
     part: list[Outbound] = []
     most, size = conf.size("MAX_PAYLOAD"), _FRAME
     for number, given in enumerate(messages):
@@ -163,7 +166,7 @@ def _numbered(part: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, 
 
 
 def _size(message: Outbound, most: int) -> int:
-    """Return the bytes that a message takes in a job. Raises InvalidMessage for too many."""
+    """Return the bytes that a message takes in a job's payload. Raises InvalidMessage if it is too large."""
     size = len(encode_json(message.stored()).encode()) - len(message.id) + _ID
     if size + _FRAME > most:
         raise InvalidMessage(

@@ -21,8 +21,10 @@ from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, count
 
-#: The most rows of one read, and the most reads in one search for sequences without a flush.
-MOST_READ, LOOKS = 1_000, 10
+MOST_READ = 1_000
+
+#: The most reads in one search for sequences without a flush.
+LOOKS = 10
 
 #: The most stuck sequences that are listed.
 MOST_STUCK = 20
@@ -47,7 +49,7 @@ class Stuck:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessagesStatus:
-    """The numbers of ``backwave_status``.
+    """The metrics about messages that ``backwave_status`` shows.
 
     ``dead_lettered`` is by job name, and then by error class. ``copies`` is by broker queue.
     """
@@ -61,7 +63,7 @@ class MessagesStatus:
 
 
 def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: str) -> MessagesStatus:
-    """Return how messages stand. Dead letters are looked for only if ``any_dead``."""
+    """Return the status of messages. Dead letters are counted only if ``any_dead`` is true."""
     unsent = oldest(at, using=using)
     rows = Outgoing.objects.using(using).order_by("pk")
     stuck = [_stuck(row, at) for row in _first_rows(using) if row.refusal] if unsent else []
@@ -76,16 +78,16 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
 
 
 def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | None:
-    """Return the oldest ready job of this name, which is one of the package's own.
+    """Return the oldest ready job with this name, which must be that of a built-in job.
 
-    This reads both ends of the queue, because a job that was put off is due last.
+    This reads both ends of the queue, because a job that was postponed is due last.
     """
     found = []
     ready = ready_jobs(using).filter(queue=queue, priority=0)
     for descending in (False, True):
         jobs = ready.order_by(by_instant("due_at", descending=descending))
         rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
-        found += [Unsent(age=_age(since, at), job_id=pk) for pk, its, since in rows if its == name]
+        found += [Unsent(age=_age(since, at), job_id=pk) for pk, job_name, since in rows if job_name == name]
         if len(rows) < MOST_READ:
             break
     return max(found, key=lambda each: each.age, default=None)
@@ -102,7 +104,7 @@ def oldest(at: datetime, *, using: str) -> Unsent | None:
 
 
 def away_for(workers: Sequence[Worker], at: datetime) -> float | None:
-    """Return for how many seconds no worker of the queue ``messages`` has reached RabbitMQ, if so."""
+    """Return for how many seconds no worker of the queue ``messages`` has reached RabbitMQ, or None."""
     since = [each.link_away_since for each in workers if each.serves(MESSAGES) and PUBLISH in each.names]
     return min(_age(each, at) for each in since) if since and all(since) else None
 
@@ -122,7 +124,7 @@ def _stuck(row: Outgoing, at: datetime) -> Stuck:
 
 
 def stuck_reason(stuck: Stuck) -> Reason:
-    """Return the sentences for a stuck sequence."""
+    """Return the ``Reason`` that explains a stuck sequence."""
     return reason("sequence-stuck", sequence=stuck.sequence, error=stuck.error, seconds=stuck.age)
 
 
@@ -148,7 +150,7 @@ def _first_rows(using: str, most: int = MOST_READ) -> Sequence[Outgoing]:
 
 
 def _dead_lettered(using: str) -> dict[str, dict[str, int]]:
-    """Count the package's own jobs among the newest dead letters."""
+    """Count the built-in message and delivery jobs among the newest dead letters, by name and error."""
     dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
     found: dict[str, Counter[str]] = {}
     for name, path in dead.values_list("name", last_error_path())[:MOST_READ]:

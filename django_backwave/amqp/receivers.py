@@ -48,11 +48,11 @@ class Receiver:
 
     @property
     def database(self) -> str:
-        """The alias in which messages are remembered, applied and handed over."""
+        """The database alias in which messages are recorded, applied, and handed over to jobs."""
         return self.using or conf.usual_database()
 
     def id_of(self, message: Message) -> str:
-        """Return the id by which copies are recognised. Raises MissingMessageId."""
+        """Return the id by which duplicates are detected. Raises MissingMessageId."""
         id = self.message_id(_fresh(message)) if self.message_id else message.id
         if id is None or not str(id).strip():
             raise MissingMessageId(
@@ -62,18 +62,18 @@ class Receiver:
         return id_as_text(id, f"The message_id of the broker queue {self.queue!r}")
 
     def received_id(self, id: str) -> UUID:
-        """Return the id of the row that remembers a message."""
+        """Return the id of the ``Received`` row that records a message."""
         return received_id(self.queue, id)
 
     def handle(self, message: Message, id: str) -> None:
-        """Call the handler. Raises InvalidOutput if it has only returned its work."""
+        """Call the handler. Raises InvalidOutput if it returns a coroutine or a generator."""
         handler_validation.require_done(self.handler(replace(_fresh(message), id=id)), self.handler)
 
     def job_of(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
-        """Return the job that takes over a message. Its key keeps copies away.
+        """Return the job that takes over a message. The job's key prevents duplicates.
 
-        With ``gave_up`` its first attempt repeats that without calling the handler. So the dead letter is
-        made by a worker, with the signals, the reaction and the numbers of any other.
+        With ``gave_up``, the job's first attempt raises that GiveUp again without calling the handler. So a
+        worker makes the dead letter, with the same signals, reaction and metrics as for any other.
         """
         window = conf.seconds_or_none("KEEP_RECEIVED") or Window.FOREVER
         names = frozenset([self.task.job_name])
@@ -88,7 +88,7 @@ class Receiver:
 
 
 def headers_of(message: Message) -> dict[str, Any]:
-    """Return a job's headers for a message. The sender's stay out, because hooks trust a job's."""
+    """Return the headers for a message's job. The sender's are left out, because hooks trust job headers."""
     apart = message.stored_apart()
     return {**trace_in(message.headers), **({PROPERTIES: apart} if apart else {})}
 
@@ -152,9 +152,8 @@ def on_message[Function: Handler](
 
     def define(handler: Function) -> Function:
         handler_validation.check(handler, f"The handler of {where}")
-        if (known := _receivers.get(queue)) and handler_validation.path(
-            known.handler
-        ) != handler_validation.path(handler):
+        known = _receivers.get(queue)
+        if known and handler_validation.path(known.handler) != handler_validation.path(handler):
             raise DuplicateJobName(
                 f"The broker queue {queue!r} has two handlers, {handler_validation.path(known.handler)} and "
                 f"{handler_validation.path(handler)}. Keep one, and let it call both functions."
@@ -173,7 +172,7 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
         _repeat_give_up(context)
         receiver = _receivers[queue]
         message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
-        del stored  # an error tracker sends the variables of this frame, and a message's repr has no body
+        del stored  # error trackers send this frame's variables; unlike this dict, a Message hides its body
         id = receiver.id_of(message)
         row, digest = receiver.received_id(id), message.digest()
         if not inbox.remember({row: digest}, using=context.database):
@@ -187,7 +186,7 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
 
 
 def _repeat_give_up(context: JobContext) -> None:
-    """After a requeue, or in a job that was made of this one, the handler is called again."""
+    """Repeat the consumer's GiveUp. Not after a requeue or in a copy of the job: those call the handler."""
     match context.headers.get(_GAVE_UP):
         case [job_id, reason, traceback] if job_id == str(context.job_id):
             if not any(each.outcome == AttemptOutcome.FAILED.value for each in context._earlier()):

@@ -1,4 +1,4 @@
-"""The job that sends messages. What RabbitMQ says against a message is a failure; that it is away is none."""
+"""The job that sends messages. A refusal by RabbitMQ counts as a failure, but an outage does not."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,12 +13,14 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.enqueue import enqueue
 
-#: Seconds to wait for confirms, and the most between two tries while RabbitMQ takes nothing.
-CONFIRM_WITHIN, LONGEST_SNOOZE = 30.0, 300.0
+CONFIRM_WITHIN = 30.0
+
+#: The longest wait between two tries while RabbitMQ accepts no messages.
+LONGEST_SNOOZE = 300.0
 
 
 def traced(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
-    """Return a message with the trace in its job's headers, unless the caller has given it a trace."""
+    """Return a message with the trace headers of its job, unless the caller has already set a trace."""
     if not of_job or not (trace := trace_in(of_job)) or trace_in(message.headers or {}):
         return message
     return message._replace(headers={**trace, **(message.headers or {})})

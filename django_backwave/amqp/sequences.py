@@ -1,7 +1,7 @@
-"""The flush: the job that sends a sequence, each message after the confirm of the one before.
+"""The *flush*: the job that sends a sequence's messages, each after the previous one was confirmed.
 
-It never snoozes and never fails. If it can't go on, it leaves one successor and ends. A snoozed flush would
-count as started, and each further publish would enqueue another.
+A flush never snoozes and never fails. If it can't continue, it enqueues one successor and ends. A snoozed
+flush would count as started, so each further publish would enqueue another.
 """
 
 from datetime import datetime
@@ -23,21 +23,22 @@ from django_backwave.models import Outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 
-#: Seconds to wait for a confirm. A transaction is open meanwhile.
+#: The wait for a confirm is short, because a transaction is open meanwhile.
 CONFIRM_WITHIN = 5.0
 
-#: The least and the most seconds until a successor is due.
-SOON, LATEST = 2.0, 300.0
+#: The bounds of the delay until a successor is due.
+SOON = 2.0
+LATEST = 300.0
 
 #: The messages that one flush sends before other sequences get a turn.
 TURN = 1_000
 
-#: Seconds after which a message whose flush was cancelled gets a new one.
+#: A message whose flush was cancelled gets a new flush when the message is this old.
 REVIVE_AFTER = 600.0
 
 
 def flush_of(sequence: str, **fields: Any) -> NewJob:
-    """Return a flush. Its key admits one that has not started."""
+    """Return a flush job. Its key allows only one unstarted flush per sequence."""
     intent = Intent(SEQUENCE + sequence, OnConflict.RETURN, Window.PENDING, frozenset([FLUSH]))
     return new_job(flush, sequence, intent=intent, **fields)
 
@@ -69,7 +70,7 @@ def _refusal(row: Outgoing, context: JobContext) -> str | None:
 
 
 def _next_try(row: Outgoing, step: Head, now: datetime) -> datetime:
-    """A lock is another flush at work, or one whose host has died. That is worth a look soon."""
+    """Return when to try again. Soon after a lock: its holder is another flush, whose host may have died."""
     seconds = SOON if step is Head.LOCKED else seconds_between(row.created_at, now) / 2
     return clock.after(now, min(max(seconds, SOON), LATEST))
 

@@ -1,7 +1,7 @@
 """Applies the messages of one broker queue, and acks each after its effect or its job is committed (G17).
 
-A batch is one transaction. If that fails, it is tried with a savepoint for each message, and then with a
-transaction for each. A message that fails by itself is handed over to a job.
+A batch runs in one transaction. If that fails, the batch is retried with a savepoint per message, and then
+with a transaction per message. A message that fails on its own is *handed over*: it becomes a job.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,16 +31,17 @@ from django_backwave.worker.running.cleanup import CleanUp
 from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.threads import base_context
 
-#: The seconds that the handlers of one batch should take together. Their locks are held for so long.
+#: The target duration of one batch's handlers in total. Their locks are held for that long.
 BATCH_SECONDS = 0.05
 
-#: The first and the longest pause while the database is away, in seconds.
-FIRST_PAUSE, LONGEST_PAUSE = 0.25, 5.0
+#: The first and the longest pause between retries while the database is unavailable.
+FIRST_PAUSE = 0.25
+LONGEST_PAUSE = 5.0
 
-#: After this many lost connections or deadlocks in one step, the message is to blame.
+#: After this many lost connections or deadlocks in one operation, the message is assumed to be the cause.
 MOST_SETBACKS = 3
 
-#: Seconds after which a wait for the database is logged. Keepalives end a vanished consumer's session sooner.
+#: A longer wait for the database is logged. Keepalives end a vanished consumer's session sooner than this.
 BLOCKED_AFTER = 60.0
 
 
@@ -53,11 +54,11 @@ class Delivered(Protocol):
 
     @property
     def redelivered(self) -> bool:
-        """Whether a consumer has had it before."""
+        """Whether the broker has delivered the message before."""
 
 
 class _Known[Delivery](NamedTuple):
-    """A delivery with an id, the id of the row that remembers it, and the digest of its content."""
+    """A delivery with its message id, the id of its ``Received`` row, and the digest of its content."""
 
     delivery: Delivery
     message: Message
@@ -66,14 +67,14 @@ class _Known[Delivery](NamedTuple):
     digest: int
 
 
-#: For each message whose handler was called: the delivery that it got, and the error, if any.
+#: For each message whose handler was called: the delivery, and the handler's error, if any.
 type _Called[Delivery] = list[tuple[_Known[Delivery], BaseException | None]]
 
 
 class Applier[Delivery: Delivered]:
     """Applies one receiver's messages, batch by batch.
 
-    ``size`` is the number of messages that the next batch should have. ``pause`` sleeps for seconds.
+    ``size`` is the number of messages that the next batch should have. ``pause`` is the sleep function.
     """
 
     def __init__(self, receiver: Receiver, *, most: int, pause: Callable[[float], object]) -> None:
@@ -84,7 +85,7 @@ class Applier[Delivery: Delivered]:
         self._calls, self._seconds = 0, 0.0
         self._verdicts: dict[UUID, BaseException] = {}  # each Snooze, Retry or GiveUp of this batch
         self._running: tuple[_Known[Delivery], float] | None = None
-        self._waiting_since: float | None = None  # for the database, before a handler can be called
+        self._waiting_since: float | None = None  # set while a message waits for the database
         self._logged_wait: float | None = None  # the ``_waiting_since`` that was last logged
         self.size = 1
 
@@ -95,7 +96,7 @@ class Applier[Delivery: Delivered]:
         ack: Callable[[Sequence[Delivery]], None],
         leave: Callable[[str], None],
     ) -> None:
-        """Ack each message, or tell ``leave`` that it stays unacked. It waits while the database is away."""
+        """Apply a batch. Ack each message, or report it to ``leave`` as unacked. Blocks during an outage."""
         self._ack, self._leave, self._verdicts = ack, leave, {}
         identified = [known for delivery in batch if (known := self._identified(delivery))]
         for redelivered, run in groupby(identified, key=lambda known: known.delivery.redelivered):
@@ -111,7 +112,7 @@ class Applier[Delivery: Delivered]:
     def busy_for(self) -> float | None:
         """Return the seconds for which the handler has been running, or waiting to be called.
 
-        This is for other threads.
+        Other threads call this.
         """
         running = self._running
         since = running[1] if running else self._waiting_since
@@ -133,10 +134,10 @@ class Applier[Delivery: Delivered]:
         )
 
     def overdue(self, grace: float) -> Callable[[], object] | None:
-        """If the handler still runs ``grace`` seconds after its timeout, return what hands its message over.
+        """If the handler still runs ``grace`` seconds after its timeout, return a hand-over function.
 
-        Other threads call this method and what it returns. Should the handler return and commit after all,
-        the job finds a copy.
+        That function turns the message into a job. Other threads call both this method and the function. If
+        the handler does return and commit after all, the job finds that its message is a duplicate.
         """
         running, timeout = self._running, self._receiver.task.timeout
         if running is None or timeout is None or clock.monotonic() - running[1] < timeout + grace:
@@ -161,7 +162,7 @@ class Applier[Delivery: Delivered]:
     def _apply_again(self, run: Sequence[_Known[Delivery]]) -> None:
         """Apply redelivered messages one by one, and record each try first.
 
-        A message that comes back with such a record may have killed a consumer, so it goes to a job.
+        A message that already has such a record may have killed a consumer, so it is handed over to a job.
         """
         known = self._insist(partial(inbox.known, [each.row for each in run], using=self._using))
         self._leave_out([each for each in run if each.row in known])
@@ -177,10 +178,11 @@ class Applier[Delivery: Delivered]:
 
     def _apply(self, run: Sequence[_Known[Delivery]]) -> None:
         is_one = all(each.row == run[0].row for each in run)
-        for way in (self._together,) if is_one else (self._together, self._apart):
+        strategies = (self._together,) if is_one else (self._together, self._apart)
+        for strategy in strategies:
             try:
-                called = self._insist(partial(way, run))
-            except BaseException as error:  # a handler's SystemExit too: the message's job judges it
+                called = self._insist(partial(strategy, run))
+            except BaseException as error:  # even SystemExit: the message's job decides what that means
                 if not is_one:
                     line = "action=batch_retried queue=%s messages=%s error=%s: %.200s"
                     logger.info(line, self._receiver.queue, len(run), type(error).__name__, one_line(error))
@@ -254,7 +256,7 @@ class Applier[Delivery: Delivered]:
         self._ack([each.delivery for each in left_out])
 
     def _failed(self, same: Sequence[_Known[Delivery]], cause: BaseException | str) -> None:
-        """Hand over the first of the deliveries of one id. The others are its copies."""
+        """Hand over the first delivery of a failed message. The others in ``same`` are its duplicates."""
         first = same[0]
         is_new = self._hand_over(first.delivery, first.id, cause)
         if is_new is None:
@@ -264,7 +266,10 @@ class Applier[Delivery: Delivered]:
             self._leave_out(same[1:] if is_new else same)
 
     def _hand_over(self, delivery: Delivery, id: str | None, cause: BaseException | str) -> bool | None:
-        """Return True if it has a job and is acked, False if its id had one, None if it can't be stored."""
+        """Turn a message into a job, and ack it if that job is new.
+
+        Return True if the job is new, False if the id already had a job, and None if it can't be stored.
+        """
         try:
             is_new = self._store(delivery.message, id, cause, self._insist)
         except Exception as error:
@@ -284,20 +289,20 @@ class Applier[Delivery: Delivered]:
         cause: BaseException | str,
         run: Callable[[Callable[[], bool]], bool],
     ) -> bool:
-        word = cause if isinstance(cause, str) else alone(cause)
-        gave_up = describe(word) if id is not None and isinstance(word, GiveUp) else None
+        reason = cause if isinstance(cause, str) else alone(cause)
+        gave_up = describe(reason) if id is not None and isinstance(reason, GiveUp) else None
         job = self._receiver.job_of(message, id, gave_up)
-        is_new = run(partial(inbox.hand_over, job, delay=_delay(word), using=self._using))
+        is_new = run(partial(inbox.hand_over, job, delay=_delay(reason), using=self._using))
         if is_new:
-            why = word if isinstance(word, str) else f"{type(word).__name__}: {one_line(word):.200}"
+            why = reason if isinstance(reason, str) else f"{type(reason).__name__}: {one_line(reason):.200}"
             line = "action=handed_over queue=%s message=%s job=%s: %s"
             logger.warning(line, self._receiver.queue, id, job.id, why)
         return is_new
 
     def _insist[T](self, step: Callable[[], T]) -> T:
-        """Repeat a step until the database takes it.
+        """Run a database operation, and retry it while the database is busy or unavailable.
 
-        If the answer to a commit was lost, the repeated step sees from the rows whether it was applied.
+        If the reply to a commit was lost, the retry sees from the rows whether that commit took effect.
         """
         try:
             return self._repeat(step)
@@ -322,7 +327,7 @@ class Applier[Delivery: Delivered]:
                     logger.warning(line, self._using, type(error).__name__, one_line(error))
                     cause = cause_of(error)
                     if not (lock_timed_out(cause) or took_too_long(cause)):
-                        self._waiting_since = None  # the database is away, so nobody blocks this consumer
+                        self._waiting_since = None  # this is an outage, not a wait for another session
                     after_error(cause, self._using)
             self._pause(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
@@ -336,8 +341,8 @@ def _firsts[Delivery](run: Sequence[_Known[Delivery]]) -> list[_Known[Delivery]]
     return list(first.values())
 
 
-def _delay(word: object) -> float | None:
-    """Return the seconds that a handler has asked for."""
-    if isinstance(word, SlowDown) and word.until is not None:
-        return retry_after.bounded((word.until - datetime.now(UTC)).total_seconds())
-    return word.seconds if isinstance(word, Snooze | Retry) else None
+def _delay(error: object) -> float | None:
+    """Return the delay in seconds that a handler has requested with its exception, if any."""
+    if isinstance(error, SlowDown) and error.until is not None:
+        return retry_after.bounded((error.until - datetime.now(UTC)).total_seconds())
+    return error.seconds if isinstance(error, Snooze | Retry) else None

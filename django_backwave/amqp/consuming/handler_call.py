@@ -1,4 +1,4 @@
-"""One call of a message's handler, surrounded and guarded as it would be in the message's job."""
+"""Calls a message's handler with the same hooks and guards as it would have in the message's job."""
 
 import math
 from collections.abc import Sequence

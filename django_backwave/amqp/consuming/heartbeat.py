@@ -1,4 +1,4 @@
-"""Writes a consumer's row. It has a thread of its own, so that it can report a handler that hangs."""
+"""Writes a consumer's status row, from a separate thread so that it can report a handler that hangs."""
 
 import math
 import threading
@@ -12,15 +12,18 @@ from django_backwave.store.database.errors import one_line
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock
 
-#: Seconds between two writes, and between two looks for a change that is written at once.
-WRITE_EVERY, LOOK_EVERY = 10.0, 0.2
+#: The time between two regular writes.
+WRITE_EVERY = 10.0
 
-#: The most seconds by which deleting the row delays the consumer's end.
+#: How often the thread checks whether the consumed queues have changed. A change is written immediately.
+LOOK_EVERY = 0.2
+
+#: The longest that deleting the row may delay the consumer's exit.
 AT_THE_END = 2.0
 
 
 class Doing(NamedTuple):
-    """What a consumer says of itself. ``busy_for``: the seconds that a handler has run or been blocked."""
+    """The status in a consumer's row. ``busy_for`` is the seconds that a handler has run or been blocked."""
 
     queues: list[str]
     busy_for: float | None
@@ -28,7 +31,7 @@ class Doing(NamedTuple):
 
 
 class Presence:
-    """Keeps the row in one database up to date, and deletes it at a stop."""
+    """Keeps the consumer's row in one database up to date, and deletes it when the consumer stops."""
 
     def __init__(self, name: str, doing: Callable[[str], Doing], *, using: str) -> None:
         self._name, self._doing, self._using = name, doing, using
@@ -43,10 +46,10 @@ class Presence:
     def _run(self) -> None:
         queues, written_at = list[str](), -math.inf
         while not self._stopped.wait(LOOK_EVERY):
-            doing = self._doing(self._using)
-            if doing.queues != queues or clock.monotonic() - written_at >= WRITE_EVERY:
-                queues, written_at = doing.queues, clock.monotonic()
-                self._write(heartbeat.announce_consumer, **doing._asdict())
+            status = self._doing(self._using)
+            if status.queues != queues or clock.monotonic() - written_at >= WRITE_EVERY:
+                queues, written_at = status.queues, clock.monotonic()
+                self._write(heartbeat.announce_consumer, **status._asdict())
         self._write(heartbeat.withdraw_consumer)
 
     def _write(self, write: Callable[..., None], **values: object) -> None:

@@ -1,1 +1,1 @@
-"""All that talks to RabbitMQ. It needs pika, from the extra ``[rabbitmq]``."""
+"""All code that talks to RabbitMQ. It needs pika, from the extra ``[rabbitmq]``."""

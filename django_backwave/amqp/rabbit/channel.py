@@ -1,4 +1,4 @@
-"""A channel with confirms: it writes messages, and gives each the answer that RabbitMQ has for it."""
+"""A channel with publisher confirms: it publishes messages, and records RabbitMQ's answer for each."""
 
 import threading
 from collections import Counter
@@ -15,16 +15,16 @@ from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused, MessageReturned
 from django_backwave.store.database.failpoint import failpoint
 
-#: The code with which RabbitMQ closes connections at its shutdown, or at an operator's order.
+#: The code with which RabbitMQ closes connections at its shutdown, or on an operator's command.
 _FORCED = 320
 
 
 class BrokenOff(BrokerUnavailable):
-    """The channel or the connection ended while a message was in flight. It may be that message's fault."""
+    """The channel or the connection ended while a message was in flight. That message may be the cause."""
 
 
 class Sending:
-    """The messages of one call, and their answers so far."""
+    """The messages of one call to ``send``, and the answers received for them so far."""
 
     def __init__(self, messages: Sequence[Outbound]) -> None:
         self.messages, self.answers = messages, dict[int, Exception | None]()
@@ -45,7 +45,7 @@ class Channel:
         self._heard = heard
         self._unwritten: list[tuple[Sending, int]] | None = []  # None once confirms are on
         self._unconfirmed: dict[int, tuple[Sending, int]] = {}
-        self._returned: Counter[str] = Counter()  # several copies of an id may be in flight
+        self._returned: Counter[str] = Counter()  # several messages with the same id may be in flight
         self._tag = 0
         self.pika = connection.channel(on_open_callback=self._opened)
         self.pika.add_on_close_callback(self._closed)
@@ -66,7 +66,7 @@ class Channel:
             self.pika.basic_publish(
                 message.exchange, message.routing_key, data, properties, message.mandatory
             )
-        except Exception as error:  # pika has written nothing of it
+        except Exception as error:  # pika has sent no part of the message
             sending.answer(number, MessageRefused(f"AMQP can't hold it: {error!r}"))
             return
         self._tag += 1
@@ -83,7 +83,7 @@ class Channel:
             self.write(*each)
 
     def _came_back(self, _: object, __: object, properties: Any, ___: object) -> None:
-        self._returned[properties.message_id] += 1  # its confirm follows
+        self._returned[properties.message_id] += 1  # the message's confirm follows
 
     def _confirmed(self, frame: Any) -> None:
         self._heard()
@@ -117,7 +117,7 @@ class Channel:
 
 
 def _verdict(reason: Exception) -> type[Exception]:
-    if isinstance(reason, ChannelClosedByBroker):  # a missing exchange concerns all of its channel
+    if isinstance(reason, ChannelClosedByBroker):  # a missing exchange affects all messages on the channel
         return MessageRefused if reason.reply_code == NOT_FOUND else BrokenOff
     if isinstance(reason, ConnectionClosedByBroker):
         return BrokerUnavailable if reason.reply_code == _FORCED else BrokenOff
@@ -135,5 +135,5 @@ def _properties(message: Outbound) -> pika.BasicProperties:
         reply_to=message.reply_to or None,
         priority=message.priority,
         expiration=None if message.expiration is None else str(message.expiration),
-        headers=message.headers,  # type: ignore[arg-type] # it only reads them
+        headers=message.headers,  # type: ignore[arg-type] # pika only reads them
     )

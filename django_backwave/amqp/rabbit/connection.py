@@ -1,4 +1,4 @@
-"""A connection that a thread of its own keeps open, so that no slow handler stops its heartbeats."""
+"""A RabbitMQ connection with its own thread, so that a slow handler can't stop its heartbeats."""
 
 import os
 import socket
@@ -15,14 +15,19 @@ from django_backwave.amqp.broker_settings import Broker
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 
-#: Seconds between heartbeats, and to connect in.
-HEARTBEAT, CONNECT_WITHIN = 30, 10.0
+HEARTBEAT = 30
+CONNECT_WITHIN = 10.0
+CLOSE_WITHIN = 5.0
 
-#: The first and the longest pause before connecting again, in seconds. It grows while connections don't last.
-FIRST_PAUSE, LONGEST_PAUSE, LASTING = 1.0, 10.0, 30.0
+#: The first and the longest pause before reconnecting. The pause doubles with each lost connection.
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 10.0
 
-#: Seconds between two calls of ``_tick``, and to close in.
-TICK, CLOSE_WITHIN = 0.5, 5.0
+#: A connection that has lasted this long resets the pause.
+LASTING = 30.0
+
+#: The time between two calls of ``_on_tick``.
+TICK = 0.5
 
 #: AMQP's code for a missing exchange or broker queue.
 NOT_FOUND = 404
@@ -39,7 +44,7 @@ def parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
         ssl_options=pika.SSLOptions(context, broker.host) if context else None,
         heartbeat=HEARTBEAT,
         stack_timeout=CONNECT_WITHIN,
-        # Above it pika would drop the connection, and meet the same message again.
+        # With a lower limit, pika would drop the connection at a large message, and then get it again.
         max_inbound_message_body_size=pika.ConnectionParameters.MAX_INBOUND_MESSAGE_BODY_SIZE_LIMIT,
         client_properties={"connection_name": f"backwave {role} {socket.gethostname()}:{os.getpid()}"},
     )
@@ -58,7 +63,7 @@ def words_of(error: BaseException) -> str:
 
 
 class Connection:
-    """Connects again after each loss. Its thread calls ``_opened``, ``_tick`` and ``_lost``."""
+    """Reconnects after each loss. Its thread calls the ``_on_...`` methods, which subclasses implement."""
 
     def __init__(self, broker: Broker, role: str) -> None:
         self._broker, self._parameters = broker, parameters(broker, role)
@@ -97,7 +102,7 @@ class Connection:
         raise NotImplementedError
 
     def _drop(self, error: Exception) -> None:
-        """End the connection at once. pika's public ``close`` waits for an answer, which may never come."""
+        """End the connection immediately. pika's public ``close`` waits for a reply, which may never come."""
         self._pika._terminate_stream(error)
 
     def _run(self) -> None:
@@ -126,12 +131,12 @@ class Connection:
                 self._loop = loop
             loop.call_later(TICK, self._ticking)
             loop.start()
-        except Exception as error:  # whatever it is, the next connection starts afresh
+        except Exception as error:  # whatever the error, the next connection starts from scratch
             reasons.insert(0, error)
             with suppress(Exception):
                 self._drop(error)
                 loop.call_later(TICK, loop.stop)
-                loop.start()  # which closes the socket
+                loop.start()  # running the loop closes the socket
         finally:
             with self._lock:
                 self._loop = None

@@ -1,4 +1,4 @@
-"""Takes messages from broker queues. It sends nothing but acks, because RabbitMQ counts what is returned."""
+"""Receives messages from broker queues. It never nacks or rejects, because RabbitMQ counts redeliveries."""
 
 import threading
 from collections import deque
@@ -15,7 +15,7 @@ from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.logs import warn_once
 from django_backwave.store.database import clock
 
-#: Seconds until a broker queue whose channel was closed is tried again.
+#: The wait before a broker queue whose channel was closed is subscribed to again.
 AGAIN_AFTER = 5.0
 
 
@@ -28,7 +28,7 @@ class Delivery(NamedTuple):
 
 
 class Subscription:
-    """One broker queue on one channel. ``left`` describes the messages that stay unacked on it."""
+    """One broker queue on one channel. ``left_unacked`` describes the messages that stay unacked on it."""
 
     def __init__(
         self, queue: str, connection: Any, prefetch: int, news: threading.Condition, *, declare: bool
@@ -47,11 +47,11 @@ class Subscription:
 
     @property
     def is_consuming(self) -> bool:
-        """Whether RabbitMQ is asked for messages."""
+        """Whether the subscription is currently receiving messages."""
         return self._wanted and self._consumer is not None and self.closed_at is None
 
     def ack(self, tags: Sequence[int]) -> None:
-        """Ack each by itself: one ack for all would include those that were left."""
+        """Ack each tag separately: a cumulative ack would include the messages that must stay unacked."""
         if self._channel.is_open:
             for tag in tags:
                 self._channel.basic_ack(tag)
@@ -65,11 +65,11 @@ class Subscription:
         """Take no more messages."""
         self._wanted = False
         if self._consumer is not None and self._channel.is_open:
-            # With a callback, pika still hands over what is on its way.
+            # With a callback, pika still delivers the messages that are already on their way.
             self._channel.basic_cancel(self._consumer, lambda _: None)
 
     def _opened(self, channel: Any) -> None:
-        channel.add_on_cancel_callback(self._consume)  # as when a queue's leader has moved
+        channel.add_on_cancel_callback(self._consume)  # resubscribe, as when a queue's leader has moved
         if self._declare:
             channel.queue_declare(self.queue, durable=True, arguments=DECLARED_WITH, callback=self._declared)
         channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
@@ -120,7 +120,7 @@ class Subscription:
 
 
 class Intake(Connection):
-    """Gives one thread the messages of broker queues, in turns. ``declare`` makes deleted ones again."""
+    """Feeds one thread with messages from each broker queue in turn. ``declare`` recreates deleted queues."""
 
     def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int, declare: bool) -> None:
         super().__init__(broker, "intake")
@@ -130,7 +130,7 @@ class Intake(Connection):
         self._cancelled = False
 
     def take(self, most: Mapping[str, int], *, wait: float) -> tuple[Subscription, list[Delivery]] | None:
-        """Return what has arrived from the next broker queue, up to its number in ``most``."""
+        """Return the waiting messages of the next broker queue. ``most`` has each queue's batch size."""
         with self._news:
             found = self._news.wait_for(self._next, wait)
             if found is None:
@@ -168,7 +168,7 @@ class Intake(Connection):
             for queue in () if self._cancelled else self._turns:
                 old = self._subscriptions.get(queue)
                 if old is None or (old.closed_at and clock.monotonic() - old.closed_at > AGAIN_AFTER):
-                    # Only a missing one: an existing one with other arguments would refuse it.
+                    # Declare only a missing queue: an existing one with other arguments would refuse that.
                     declare = self._declare and old is not None and old.was_missing
                     new = Subscription(queue, self._pika, self._prefetch, self._news, declare=declare)
                     self._subscriptions[queue] = new

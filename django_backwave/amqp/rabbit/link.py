@@ -1,7 +1,7 @@
-"""The link to RabbitMQ: it sends a worker's messages, and finds the one that breaks off others.
+"""The link to RabbitMQ: sends a worker's messages, and isolates a *poison* message that closes the channel.
 
-RabbitMQ doesn't say over which message it has closed a channel or a connection. So those that were in flight
-are sent again one by one, on a connection of their own, where the guilty one disturbs nobody.
+RabbitMQ doesn't say which message made it close a channel or a connection. So the messages that were in
+flight are sent again one by one, on a separate connection, where the poison message affects no others.
 """
 
 import threading
@@ -15,7 +15,7 @@ from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused
 from django_backwave.store.database import clock
 
-#: The most ids of guilty messages that are remembered, so that their retries are sent alone.
+#: The most ids of poison messages that are remembered, so that their retries are sent alone.
 MOST_GUILTY = 10_000
 
 
@@ -31,7 +31,7 @@ class RabbitLink(Link):
         self._guilty: dict[str, None] = {}  # the oldest first
 
     def open(self, *, wait: float = 0.0) -> None:
-        """Begin to connect, and wait some seconds for the first try."""
+        """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
         self.sender.open(wait=wait)
 
     def close(self) -> None:
@@ -39,8 +39,8 @@ class RabbitLink(Link):
         self.sender.stop()
 
     def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
-        """Send messages, and wait some seconds for the answers. ``waits`` may end that by raising."""
-        self.sender.start()  # an operator may have moved the job to a queue of another worker
+        """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
+        self.sender.start()  # not started yet if an operator has moved the job to another queue
         until = clock.monotonic() + within
         together = {number: each for number, each in enumerate(messages) if each.id not in self._guilty}
         first = self.sender.send(list(together.values()), until=until, waits=waits)
@@ -65,7 +65,7 @@ class RabbitLink(Link):
                 [answer] = alone.send([message], until=until, waits=waits)
                 if isinstance(answer, BrokenOff):
                     alone.stop()
-                    alone = self._another(until)  # if that fails too, it was an outage
+                    alone = self._another(until)  # if this can't connect either, the cause was an outage
                     answer = alone.trouble or self._refused(message, answer)
                 answers[number] = answer
         finally:

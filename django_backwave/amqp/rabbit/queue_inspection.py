@@ -1,4 +1,4 @@
-"""Asks RabbitMQ about broker queues, for the doctor and for a consumer's start."""
+"""Asks RabbitMQ about broker queues, for the doctor and at a consumer's startup."""
 
 import re
 from collections.abc import Iterable
@@ -11,7 +11,8 @@ from django_backwave.amqp.broker_settings import Broker
 from django_backwave.amqp.rabbit.connection import CONNECT_WITHIN, NOT_FOUND, Connection
 from django_backwave.exceptions import BrokerUnavailable
 
-#: RabbitMQ 4 drops a message after 20 deliveries by default, and each killed consumer costs one.
+#: The limit is raised because RabbitMQ 4 drops a message after 20 deliveries, and each killed consumer uses
+#: one up.
 DECLARED_WITH = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
 #: What is wrong with a broker queue that is a stream, and what to do.
@@ -25,7 +26,7 @@ _TELLS_STREAMS = (3, 10)
 
 
 class Depth(NamedTuple):
-    """The messages that wait in a broker queue, and its consumers."""
+    """The number of messages that wait in a broker queue, and the number of its consumers."""
 
     messages: int
     consumers: int
@@ -34,18 +35,18 @@ class Depth(NamedTuple):
 
 def survey(broker: Broker, queues: Iterable[str], *, declare: bool = False) -> dict[str, Depth | None]:
     """Return each broker queue's depth, or None if it is missing. Raises BrokerUnavailable."""
-    asking = _Survey(broker, queues, declare=declare)
-    asking.start()
+    inspector = _Survey(broker, queues, declare=declare)
+    inspector.start()
     try:
-        return asking.answer.result(3 * CONNECT_WITHIN)
+        return inspector.answer.result(3 * CONNECT_WITHIN)
     except TimeoutError:
         raise BrokerUnavailable(f"{broker}: no answer within {3 * CONNECT_WITHIN:g} seconds") from None
     finally:
-        asking.stop()
+        inspector.stop()
 
 
 class _Survey(Connection):
-    """Asks about one broker queue after another. Each needs a channel: a missing one closes it."""
+    """Inspects broker queues one by one. Each gets a new channel, because a missing queue closes it."""
 
     def __init__(self, broker: Broker, queues: Iterable[str], *, declare: bool) -> None:
         super().__init__(broker, "survey")
@@ -63,10 +64,10 @@ class _Survey(Connection):
             self._ask(queue, passive=True)
 
     def _ask(self, queue: str, *, passive: bool) -> None:
-        def ask(channel: Any) -> None:
-            channel.queue_declare(queue, passive, durable=True, arguments=DECLARED_WITH, callback=told)
+        def on_open(channel: Any) -> None:
+            channel.queue_declare(queue, passive, durable=True, arguments=DECLARED_WITH, callback=on_declared)
 
-        def told(frame: Any) -> None:
+        def on_declared(frame: Any) -> None:
             depth = self._found[queue] = Depth(frame.method.message_count, frame.method.consumer_count)
             version = re.findall(r"\d+", str(self._pika.server_properties.get("version")))[:2]
             if passive and tuple(map(int, version)) >= _TELLS_STREAMS:
@@ -74,7 +75,7 @@ class _Survey(Connection):
             else:
                 self._next()
 
-        def closed(_: object, reason: Exception) -> None:
+        def on_close(_: object, reason: Exception) -> None:
             if not isinstance(reason, ChannelClosedByBroker):
                 return
             if reason.reply_code != NOT_FOUND:
@@ -85,29 +86,31 @@ class _Survey(Connection):
                 self._found[queue] = None
                 self._next()
 
-        self._pika.channel(on_open_callback=ask).add_on_close_callback(closed)
+        self._pika.channel(on_open_callback=on_open).add_on_close_callback(on_close)
 
     def _ask_if_stream(self, queue: str, depth: Depth) -> None:
-        """AMQP doesn't tell a broker queue's type. But only a stream takes a consumer with an offset.
+        """AMQP doesn't report a broker queue's type, but only a stream accepts a consumer with an offset.
 
         For any other type, RabbitMQ logs a harmless error about ``x-stream-offset``.
         """
 
-        def ask(_: object) -> None:
+        def consume(_: object) -> None:
             channel.basic_consume(
-                queue, lambda *_: None, arguments={"x-stream-offset": "next"}, callback=told
+                queue, lambda *_: None, arguments={"x-stream-offset": "next"}, callback=on_accepted
             )
 
-        def told(_: object) -> None:
+        def on_accepted(_: object) -> None:
             self._found[queue] = depth._replace(is_stream=True)
             self._next()
 
-        def closed(_: object, reason: Exception) -> None:
+        def on_close(_: object, reason: Exception) -> None:
             if isinstance(reason, ChannelClosedByBroker) and self._found[queue] is depth:
                 self._next()
 
-        channel: Any = self._pika.channel(on_open_callback=lambda _: channel.basic_qos(0, 1, callback=ask))
-        channel.add_on_close_callback(closed)
+        channel: Any = self._pika.channel(
+            on_open_callback=lambda _: channel.basic_qos(0, 1, callback=consume)
+        )
+        channel.add_on_close_callback(on_close)
 
     def _lost(self, error: BrokerUnavailable) -> None:
         if not self.answer.done():

@@ -1,6 +1,6 @@
 """A connection over which any thread sends messages, and waits for their confirms (G16).
 
-Each exchange has its own channel, because RabbitMQ closes a channel over one wrong exchange name.
+Each exchange has its own channel, because one wrong exchange name makes RabbitMQ close the whole channel.
 """
 
 import threading
@@ -17,15 +17,18 @@ from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 
-#: Seconds without any confirm after which RabbitMQ counts as away. Handlers hold their slots meanwhile.
+#: After this long without any confirm, RabbitMQ counts as unavailable. Handlers hold their slots until then.
 SILENCE = 10.0
 
-#: From this many channels on, idle ones are closed.
+#: With this many channels, idle ones are closed before another is opened.
 MANY_CHANNELS = 100
 
 
 class Sender(Connection):
-    """Nobody waits while it is away. ``changed`` is called with each new ``trouble``, and None at its end."""
+    """Sends messages, and fails them immediately while RabbitMQ is unavailable.
+
+    ``changed`` is called with each new ``outage_error``, and with None when the outage is over.
+    """
 
     def __init__(
         self, broker: Broker, role: str, changed: Callable[[Exception | None], None] = lambda _: None
@@ -37,17 +40,17 @@ class Sender(Connection):
         self._sendings: set[Sending] = set()
         self._channels: dict[str, Channel] = {}
         self._heard_at = 0.0
-        # Exchanges that have fallen silent, as one does whose quorum queue has lost its majority. Until one
-        # confirms again it gets one message at a time, or its messages would take all slots again and again.
+        # Exchanges that have stopped confirming, as when a quorum queue has lost its majority. Each gets one
+        # message at a time until it confirms again. Otherwise its messages would keep taking all slots.
         self._doubted: set[str] = set()
 
     def open(self, *, wait: float) -> None:
-        """Begin to connect, and wait some seconds for the first try."""
+        """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
         self.start()
         self._tried.wait(wait)
 
     def send(self, messages: Sequence[Outbound], *, until: float, waits: Callable[[], None]) -> Answers:
-        """Send messages together, and wait for the answers until an instant of the monotonic clock."""
+        """Send messages together, and wait for the answers until ``until`` on the monotonic clock."""
         sending = Sending(messages)
         with self._lock:
             if self.trouble is not None or not messages:
@@ -62,7 +65,7 @@ class Sender(Connection):
                 self._sendings.discard(sending)
         return [sending.answers.get(number, sending.silence) for number in range(len(messages))]
 
-    # The connection's thread.
+    # The methods below run in the connection's thread.
 
     def _write(self, sending: Sending) -> None:
         if sending.done.is_set():
@@ -103,7 +106,8 @@ class Sender(Connection):
 
     def _opened(self) -> None:
         self._channels = {}
-        # An alarm keeps the connection. A new one would be blocked only after it had taken slots again.
+        # Keep the connection during a resource alarm. A new one would be blocked only after its messages had
+        # taken slots again.
         self._pika.add_on_connection_blocked_callback(
             lambda _, frame: self._lost(BrokerUnavailable(f"RabbitMQ has an alarm: {frame.method.reason}"))
         )

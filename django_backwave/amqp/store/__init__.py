@@ -1,1 +1,1 @@
-"""The writes of messages: ``inbox.py`` remembers incoming ones, ``message_sequences.py`` orders outgoing ones."""
+"""Writes for messages: ``inbox.py`` records incoming ones, ``message_sequences.py`` orders outgoing ones."""

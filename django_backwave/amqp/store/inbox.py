@@ -1,4 +1,4 @@
-"""Remembers messages in the transaction of their effect, so that a copy has no effect (G17)."""
+"""Records each message in the same transaction as its effect, so that a duplicate has no effect (G17)."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -42,7 +42,7 @@ def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
 
 @contextmanager
 def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]]:
-    """Open the transaction for the effects of messages, and give the ids of those that are no copies.
+    """Open the transaction for the messages' effects, and yield the ids of those that are not duplicates.
 
     Raises DatabaseBusy if the block could not begin, and NotAtomic if it has broken the transaction.
     """
@@ -61,7 +61,7 @@ def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]
 def apply_apart(
     id: UUID, new: set[UUID], handle: Callable[[], object], *, using: str
 ) -> BaseException | None:
-    """Call a handler in a savepoint of ``receiving``. If it raises, forget the message; return the error."""
+    """Call a handler in a savepoint. If it raises, delete the message's record, and return the error."""
     connection = connections[using]
     try:
         with transaction.atomic(using=using), kept_open(using):
@@ -83,34 +83,34 @@ def known(ids: Collection[UUID], *, using: str) -> set[UUID]:
 
 
 def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
-    """Return the digests of applied messages. Those that 0.2.0 has applied have none."""
+    """Return the digests of applied messages. Messages that release 0.2.0 applied have none."""
     rows = Received.objects.using(using).filter(pk__in=ids, digest__isnull=False)
     return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # they are not null
 
 
 def jobs_of(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
-    """Return the jobs of messages that were handed over, as far as they are not pruned."""
+    """Return the jobs of messages that were handed over, except jobs that have been pruned."""
     rows = Key.objects.using(using).filter(pk__in=[Key.id_of(INBOX, id.hex) for id in ids])
     jobs = Job.objects.using(using).filter(pk__in=list(rows.values_list("job_id", flat=True)))
     return {UUID(job.key): job for job in jobs.only("key", "payload", "headers")}
 
 
 def note_try(id: UUID, *, using: str) -> bool:
-    """Commit that a message is about to be tried; return whether for the first time. Raises DatabaseBusy."""
+    """Commit a record that a message will be tried. Return whether it is the first. Raises DatabaseBusy."""
     with _busy_in_outage(), handlers_transaction(using):
         return bool(remember({tried_id(id): None}, using=using))
 
 
 def hand_over(job: NewJob, *, delay: float | None, using: str) -> bool:
-    """Commit the job of a message, due after some seconds. Return False if an unfinished one has its key.
+    """Commit a message's job, due after ``delay`` seconds. Return False if an unfinished job has its key.
 
-    Raises DatabaseBusy, but not for a lost connection: MySQL hangs up on a job that is too large.
+    Raises DatabaseBusy, but not for a lost connection, because MySQL disconnects if a job is too large.
     """
     try:
         with handlers_transaction(using):
             written = Job.objects.using(using).filter(pk=job.id)
             if written.exists():
-                return True  # the answer to an earlier commit was lost
+                return True  # the reply to an earlier commit was lost
             if delay is not None:
                 job = job._replace(run_after=clock.after(clock.read(using), delay))
             if job.intent is None:

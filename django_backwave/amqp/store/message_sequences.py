@@ -1,6 +1,6 @@
-"""Sequences: messages that go out in the order of their commits (G16).
+"""Sequences: messages that are sent in the order of their commits (G16).
 
-A publish locks the key of the sequence's flush until it commits, and takes its number under that lock.
+A publish locks the key of the sequence's flush job until it commits, and gets its row's id under that lock.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -24,7 +24,7 @@ from django_backwave.store.enqueue.unique import key_locks, keys
 
 
 class Head(Enum):
-    """What became of the first message of a sequence."""
+    """The result of trying to send the first message of a sequence."""
 
     GONE = auto()  # it was sent, here or by another flush
     LOCKED = auto()
@@ -49,7 +49,7 @@ def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
 
 
 def revive(flushes: Collection[NewJob], *, using: str) -> None:
-    """Do what ``ensure`` does without waiting. Whoever holds a sequence's key enqueues a flush anyway."""
+    """Enqueue flushes, but skip locked keys: the transaction that holds a key enqueues a flush anyway."""
     for flush in flushes:
         try:
             with writing(using):
@@ -61,7 +61,7 @@ def revive(flushes: Collection[NewJob], *, using: str) -> None:
 
 
 def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
-    """Do what ``ensure`` does, and make the flushes that exist already due now."""
+    """Enqueue flushes, and make those that already exist due now."""
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
         ensure([flush._replace(intent=intent)], using=using)
@@ -69,19 +69,19 @@ def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
 
 def first(sequence: str, *, using: str) -> Outgoing | None:
     """Return the next message of a sequence."""
-    # A range: for an equality PostgreSQL may walk the primary key, past all rows of other sequences.
+    # Filter by a range. With an equality, PostgreSQL may scan the primary key past all other sequences' rows.
     rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
-    if connections[using].vendor == "sqlite":  # where the next sequence's row may be unreadable
+    if connections[using].vendor == "sqlite":  # on SQLite, the next sequence's row may be unreadable
         rows = rows.filter(sequence=sequence)
     row = rows.first()
     return row if row is not None and row.sequence == sequence else None
 
 
 def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Head:
-    """Send a message by calling ``confirmed``, and delete its row. If that returns a refusal, store it.
+    """Send a message by calling ``confirmed``. Delete the row, or store the refusal that the call returns.
 
-    The row's lock only keeps two flushes from sending the same message. SQLite goes without it, because there
-    it would block all writers.
+    The row lock only keeps two flushes from sending the same message. SQLite takes no lock, because there a
+    lock would block all writers.
     """
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
     with writing(using) if has_row_locks(using) else nullcontext():
@@ -95,11 +95,11 @@ def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> H
 
 
 def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
-    """Delete messages unsent, record who did it, and let their sequences go on at once."""
+    """Delete messages without sending them, record who did it, and let their sequences continue now."""
     rows = Outgoing.objects.using(using).filter(pk__in=numbers)
     with writing(using):
         hurry(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
-        # Locked, or a message that a flush is sending now would be recorded as deleted.
+        # Lock the rows, or a message that a flush is sending right now would be recorded as deleted.
         found = list(waiting(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
         rows._raw_delete(using)
         done = {"at": clock.read(using), "actor": actor[:ACTOR_LENGTH], "verb": "delete_message"}
