@@ -8,8 +8,8 @@ from uuid import UUID
 class CancelResult(Enum):
     """The result of a cancel."""
 
-    CANCELLED = "cancelled"  # it had not been claimed: it never runs
-    ASKED_TO_STOP = "asked to stop"  # it runs; its handler learns of it at the next heartbeat
+    CANCELLED = "cancelled"  # the job had not been claimed, and will never run
+    ASKED_TO_STOP = "asked to stop"  # the job is running; its handler is notified at the next heartbeat
     ALREADY_FINISHED = "already finished"  # nothing was changed
 
 
@@ -17,34 +17,34 @@ class RequeueResult(Enum):
     """The result of a requeue."""
 
     REQUEUED = "requeued"
-    NOT_REQUEUEABLE = "not requeueable"  # it is not finished, or it succeeded: nothing was changed
+    NOT_REQUEUEABLE = "not requeueable"  # the job is unfinished or has succeeded: nothing was changed
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
     SUPERSEDED = "superseded"  # a later enqueue has made a new job for its work: nothing was changed
-    DISCARDED = "discarded"  # only in the admin, whose user may not have seen that: nothing was changed
-    OUTDATED = (
-        "outdated"  # likewise, or for a cancelled child: its key has a newer job, and nothing was changed
-    )
+    # Only in the admin, whose user may not have noticed that the job was discarded: nothing was changed.
+    DISCARDED = "discarded"
+    # Only in the admin, or for a cancelled child. The job's key has a newer job: nothing was changed.
+    OUTDATED = "outdated"
 
 
 class DiscardResult(Enum):
     """The result of a discard."""
 
-    DISCARDED = "discarded"  # it is cancelled now
-    NOT_DISCARDABLE = "not discardable"  # it is neither dead-lettered nor quarantined: nothing was changed
+    DISCARDED = "discarded"  # the job is now cancelled
+    NOT_DISCARDABLE = "not discardable"  # the job is not a dead letter: nothing was changed
 
 
 class RunAgainResult(Enum):
     """The result of "run again"."""
 
-    ENQUEUED = "enqueued"  # the same work is the next generation of its key
-    NO_KEY = "no key"  # it has no key, and so there are no generations: nothing was changed
+    ENQUEUED = "enqueued"  # a copy of the job is the next generation of its key
+    NO_KEY = "no key"  # the job has no key, and therefore no generations: nothing was changed
     KEY_BUSY = "key busy"  # a generation of its key is unfinished: nothing was changed
-    KEY_TAKEN = "key taken"  # its key belongs to jobs of another name by now: nothing was changed
+    KEY_TAKEN = "key taken"  # its key now belongs to jobs of another name: nothing was changed
     PARENT_GONE = "parent gone"  # no longer returned, but programs and pickles of 0.5 may name it
 
 
 class RunAgain(NamedTuple):
-    """The result of "run again", with the new generation or the one in the way."""
+    """The result of "run again", with the new generation or the generation that prevented it."""
 
     result: RunAgainResult
     job_id: UUID | None = None
@@ -55,25 +55,25 @@ class RescheduleResult(Enum):
     """The result of a reschedule or of "run now"."""
 
     RESCHEDULED = "rescheduled"
-    RUNNING = "running"  # it had been claimed: nothing was changed
+    RUNNING = "running"  # the job had been claimed: nothing was changed
     ALREADY_FINISHED = "already finished"  # nothing was changed
-    IN_SEQUENCE = "in sequence"  # of "run now": it waits for an earlier job of its sequence, and is unchanged
+    IN_SEQUENCE = "in sequence"  # "run now" only: the job waits for an earlier job of its sequence, unchanged
 
 
 class ChangeResult(Enum):
     """The result of changing a job's priority or queue."""
 
     CHANGED = "changed"
-    RUNNING = "running"  # it had been claimed: nothing was changed
+    RUNNING = "running"  # the job had been claimed: nothing was changed
     ALREADY_FINISHED = "already finished"  # nothing was changed
-    KEYED = "keyed"  # it has a key, which names work of its queue: its queue stays, and nothing was changed
+    KEYED = "keyed"  # keys are unique per queue, so a job with a key keeps its queue: nothing was changed
 
 
 class SendResult(Enum):
     """The result of sending an event in the admin."""
 
     SENT = "sent"
-    NOT_AWAITED = "not awaited"  # the job doesn't wait for it, or has one already: nothing was changed
+    NOT_AWAITED = "not awaited"  # the job doesn't await the event, or already has it: nothing was changed
 
 
 class PauseResult(Enum):

@@ -1,4 +1,4 @@
-"""Limits of columns and options. Lengths are characters."""
+"""The bounds of columns and options. Lengths are in characters."""
 
 NAME_LENGTH = 255
 QUEUE_LENGTH = 100
@@ -11,55 +11,63 @@ MARK_LENGTH = 100
 KEY_LENGTH = 255
 LANE_LENGTH = 255
 SCHEMA_LENGTH = 100
-SCHEDULE_NAME_LENGTH, SCHEDULE_ID_LENGTH = 200, 210
+SCHEDULE_NAME_LENGTH = 200
+SCHEDULE_ID_LENGTH = 210
 RULE_LENGTH = 500
 
-#: Occurrences that a schedule makes up for, and that ``upcoming()`` returns.
+#: The most occurrences that a schedule catches up on, and that ``upcoming()`` returns.
 MOST_OCCURRENCES = 1000
 
 #: The priorities that ``django.tasks`` allows.
-LOWEST, HIGHEST = -100, 100
+LOWEST = -100
+HIGHEST = 100
 
-#: The last attempt number: a job that has had it is not claimed any more, as there is none to rise to.
+#: The highest attempt number. A job that has reached it is never claimed again, as the column would overflow.
 LAST_ATTEMPT = 2**31 - 1
 
-#: The most that a place's ``fence`` and a limit's ``takes`` hold. Only an edit by hand leads there, and they
-#: then begin again.
+#: The largest value of a place's ``fence`` and a limit's ``takes``. Only a manual edit can reach it, and the
+#: counter then starts over.
 LAST_COUNT = 2**63 - 1
 
 #: The largest number that the column of failures holds.
 MOST_FAILURES = 2**31 - 1
 
-#: Seconds of a lease, of a timeout, until a job expires, and for which its key is taken.
-SHORTEST, LONGEST = 1, 10**9
+#: The bounds for a lease, a timeout, the time until a job expires, and the time for which its key is taken.
+SHORTEST = 1
+LONGEST = 10**9
 
-#: Seconds by which the database's clock may go back and only cause a wait of that length.
+#: If the database's clock goes back by at most this much, no row is corrected, and jobs just wait longer.
 STEP_BACK = 5.0
 
-#: Tags that an enqueue, and that an attempt may give; and how many of a job's are kept.
-MOST_TAGS, KEPT_TAGS = 50, 100
+MOST_TAGS = 50  # per enqueue, and per attempt
+KEPT_TAGS = 100  # per job
 
 PROGRESS_MESSAGE_LENGTH = 200
 PROGRESS_MOST = 10**15
 
-#: Bytes of JSON.
+#: The maximum size of a job's headers, in bytes of JSON.
 HEADERS_SIZE = 4 * 1024
 
 #: How many attempts of a job are kept.
 KEPT_ATTEMPTS = 100
 
-#: The jobs that one job may come after, and the pairs of parent and child that one call may write.
-MOST_PARENTS, MOST_PAIRS = 10_000, 100_000
+MOST_PARENTS = 10_000  # per job
+MOST_PAIRS = 100_000  # pairs of parent and child that one call may write
 
-#: A limit's name and a tenant's, which make a lane; a limit's numbers; the seconds of its period.
-LIMIT_LENGTH, TENANT_LENGTH = 140, 100
-MOST_AT_ONCE, MOST_STARTS, LONGEST_PERIOD = 1000, 10**9, 31 * 24 * 3600
+#: A lane's name consists of a limit's name and a tenant's name.
+LIMIT_LENGTH = 140
+TENANT_LENGTH = 100
 
-#: The limits of one job.
+#: The upper bounds of a limit's ``at_once``, ``starts`` and ``per`` (in seconds).
+MOST_AT_ONCE = 1000
+MOST_STARTS = 10**9
+LONGEST_PERIOD = 31 * 24 * 3600
+
+#: The most limits that one job may have.
 MOST_LIMITS = 10
 
-#: Seconds for which a handler may run on after its attempt has ended, before that needs attention.
+#: How long a handler may keep running after its attempt has ended, before monitoring reports it.
 LATE = 60.0
 
-#: Seconds within which even a busy worker looks at the head of its queue again.
+#: Even a busy worker checks the head of its queue again within this time.
 SOON = 15.0

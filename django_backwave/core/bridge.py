@@ -1,4 +1,4 @@
-"""The names and records of the bridge: the outbox, and messages to and from RabbitMQ."""
+"""Constants and records shared by the outbox and the RabbitMQ integration."""
 
 from collections.abc import Mapping
 from hashlib import blake2b
@@ -8,29 +8,29 @@ from uuid import UUID
 #: The queues of the package's own jobs.
 OUTBOX, MESSAGES, INBOX = QUEUES = "outbox", "messages", "inbox"
 
-#: Their job names. Each broker queue has one of its own, which starts with ``RECEIVE``.
+#: The names of those jobs. Each broker queue has its own job name, which starts with ``RECEIVE``.
 DELIVER = "django_backwave.outbox.deliver"
 PUBLISH = "django_backwave.amqp.publish"
 FLUSH = "django_backwave.amqp.flush"
 RECEIVE = "django_backwave.amqp.receive:"
 
-#: The key of a sequence's flush is this and the sequence.
+#: The prefix of the key of a sequence's flush job. The sequence's name follows.
 SEQUENCE = "sequence:"
 
-#: Characters of a sequence, and of the name of a broker queue with a handler.
+#: The maximum length of a sequence's name, and of the name of a broker queue that has a handler.
 SEQUENCE_LENGTH = BROKER_QUEUE_LENGTH = 200
 
 JSON = "application/json"
 
-#: The header of a received message's job with the properties that its argument has no place for.
+#: The job header that stores the properties of a received message that don't fit into the job's argument.
 PROPERTIES = "backwave-properties"
 
-#: Headers that carry a trace. Only these pass between a job and a message: the others are the project's own.
+#: The tracing headers. Only these are copied between a job and a message; other headers are the project's.
 TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
 
 
 class Outbound(NamedTuple):
-    """A message to send. ``body`` is its text, or its bytes if ``base64``; ``expiration`` is milliseconds."""
+    """A message to send. ``body`` is text, or encoded bytes if ``base64``. ``expiration``: milliseconds."""
 
     id: str
     exchange: str
@@ -51,7 +51,7 @@ class Outbound(NamedTuple):
         return f"<Outbound {self.id} {self.exchange!r} {self.routing_key!r}>"
 
     def __sentry_repr__(self) -> str:
-        """Sentry would list a tuple's items, and so send the body."""
+        """Return the short repr. Otherwise Sentry would list the tuple's items, including the body."""
         return repr(self)
 
     def stored(self) -> dict[str, Any]:
@@ -61,28 +61,28 @@ class Outbound(NamedTuple):
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a body of this type is JSON. One without a type is taken to be."""
+    """Whether a body with this content type is JSON. An empty content type counts as JSON."""
     media = content_type.partition(";")[0].strip().lower()
     return media in ("", JSON, "text/json") or media.endswith("+json")
 
 
 def trace_in(headers: Mapping[str, Any]) -> dict[str, str]:
-    """Return the headers that carry a trace. One that is longer than W3C allows is left out."""
+    """Return the tracing headers, leaving out any that is longer than W3C allows."""
     found = ((name, headers.get(name)) for name in TRACE_HEADERS)
     return {name: value for name, value in found if isinstance(value, str) and len(value) <= 8192}
 
 
 def received_id(source: str, message_id: str) -> UUID:
-    """Return the id under which a message is remembered. A source has no NUL, so that can separate them."""
+    """Return the id under which a received message is recorded. NUL is a safe separator: no source has it."""
     digest = blake2b(f"{source}\0{message_id}".encode(errors="surrogatepass"), digest_size=16).digest()
     return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
 
 
 def tried_id(received: UUID) -> UUID:
-    """Return the id of the row which says that a consumer has tried a redelivered message."""
+    """Return the id of the row that records that a consumer has tried a redelivered message."""
     return received_id("", received.hex)  # no real source is empty
 
 
 def snooze_after(attempt: int, *, longest: float, jitter: float) -> float:
-    """Return the seconds until the next try at something that is away: 2, 4, 8 and so on."""
+    """Return the delay before retrying an unavailable broker or database: about 2, 4, 8 seconds and so on."""
     return min(longest, 2.0 ** min(attempt, 20)) * (1 - jitter / 4)

@@ -9,7 +9,7 @@ _PORTS = {"amqp": 5672, "amqps": 5671}
 def rabbitmq_from_url(url: str) -> dict[str, Any]:
     """Return the setting ``BACKWAVE["RABBITMQ"]`` for a broker's URL.
 
-    Raises ValueError. Its text repeats no part of the URL, because any part may be the password's.
+    Raises ValueError. The message repeats no part of the URL, because any part may belong to the password.
 
     Args:
         url: ``amqps://user:password@host:port/vhost``, or ``amqp://`` without TLS. No options after a "?".

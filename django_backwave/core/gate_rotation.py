@@ -2,10 +2,10 @@
 
 The worker that frees a place fills it again before any other worker notices, and a job that needs two busy
 gates rarely finds both free. So a limit's row names the queue that filled the gate last. Another queue that
-has waited *asks for the turn* by writing its own name there. All others then *keep* one start free for it.
+has waited *asks for the turn* by writing its own name there. All other queues then *reserve* a start for it.
 
-A turn only ever lowers a gate's room. The start is kept for only a part of the time that the queue has
-waited, so the gate is rarely idle. All times are by the database's clock.
+A turn never raises the number of starts that a gate allows. The start is reserved for only a fraction of the
+time that the queue has waited, so the gate is rarely idle. All times are by the database's clock.
 
 Queues that different workers serve get only roughly equal shares. A worker with ``--strict`` or ``--drain``
 never asks for the turn, and at a limit with ``each`` no queue does.
@@ -18,28 +18,30 @@ from typing import NamedTuple
 
 from django_backwave.core.limits import Gate, fence_at
 
-#: Seconds for which a queue has the gate before another may ask.
+#: How long a queue has the gate before another queue may ask for the turn.
 ASK_AFTER = 0.25
 
 #: The shortest and the longest time, in seconds, between two claims of a queue that waits for its turn.
-SHORTEST_POLL, LONGEST_POLL = 0.025, 0.5
+SHORTEST_POLL = 0.025
+LONGEST_POLL = 0.5
 
-#: The longest time, in seconds, for which a start is kept unless the queue asks again.
+#: The longest time for which a start is reserved, unless the queue asks again.
 LONGEST_KEPT = 10.0
 
-#: Shares of the time that a queue has waited: the time until its next claim, how much later than planned that
-#: claim may come and still ask for the turn, and how long a start is kept.
-POLL_SHARE, DELAY_SHARE, KEPT_SHARE = 0.1, 0.125, 0.5
+#: Fractions of the time that a queue has waited.
+POLL_SHARE = 0.1  # the time until the queue's next claim
+DELAY_SHARE = 0.125  # how much later than planned that claim may come and still ask for the turn
+KEPT_SHARE = 0.5  # how long a start is reserved
 
-#: A place is kept idle while its job waits at another gate, but only for so many seconds of each hour: the
-#: other gate's holder may hang.
+#: A place stays reserved while its job waits at another gate, but only for this many seconds of each hour,
+#: because the job that holds the other gate may hang.
 LONGEST_IDLE = 600.0
 
 _SECOND = 1_000_000
 
 
 class Turn(NamedTuple):
-    """The columns of a limit's row. ``models/limit.py`` describes them."""
+    """The turn columns of a limit's row. ``models/limit.py`` describes them."""
 
     turn: str | None
     turn_since: int | None
@@ -57,12 +59,12 @@ class Turns:
         self.again_in = math.inf  # seconds from the last claim until then
 
     def leave_kept(self, gates: Iterable[Gate]) -> None:
-        """Keep one start free at each gate at which another queue has asked for the turn."""
+        """Reserve one start at each gate at which another queue has asked for the turn."""
         for gate in gates:
             gate.kept = int(gate.row.turn != self._name and 0 < _kept_for(gate) <= LONGEST_KEPT)
 
     def taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
-        """Yield the turns to write for these planned starts: they use a kept start, or fill a shared gate.
+        """Yield the turns to write for planned starts that use a reserved start or fill a shared gate.
 
         A queue that has a gate to itself writes its turn only once.
         """
@@ -84,10 +86,8 @@ class Turns:
             # A worker that has just written its turn may lose the race for the start. Claim again soon, to
             # see who has won.
             is_new = any(_waited(gate) < 2 * ASK_AFTER for gates in routes for gate in gates)
-            self._waits_since, self.again_in = (
-                None,
-                ASK_AFTER if is_new and self._asks_for_turns else math.inf,
-            )
+            self._waits_since = None
+            self.again_in = ASK_AFTER if is_new and self._asks_for_turns else math.inf
             return []
         now = shut[0].at.timestamp()
         self._waits_since = self._waits_since or now
@@ -97,10 +97,10 @@ class Turns:
         keep = min(KEPT_SHARE * waited, LONGEST_KEPT)
         may_ask = (
             waited >= ASK_AFTER
-            # A worker that claims later than planned had no free slot, and would leave a kept place idle.
+            # A worker that claims later than planned had no free slot, and would leave a reserved place idle.
             and planned_at is not None
             and now - planned_at <= DELAY_SHARE * waited
-            # All gates or none, or two queues could each hold one that the other needs.
+            # Ask at all gates or at none. Otherwise two queues could each hold a gate that the other needs.
             and all(not gate.kept and gate.opens_in <= keep / 2 for gate in wanted)
         )
         if not may_ask:

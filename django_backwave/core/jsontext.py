@@ -1,4 +1,4 @@
-"""JSON text as it is stored: compact, and exactly what was encoded."""
+"""Encodes and decodes JSON in the compact form in which it is stored."""
 
 import json
 from typing import Any

@@ -1,6 +1,6 @@
-"""Decides whether an enqueue with a key makes, returns or replaces a job, or is refused.
+"""Decides whether an enqueue with a key creates, returns or replaces a job, or is refused.
 
-A queue and a key name logical work. Each run of it is a generation, 1, 2, 3 …, and a job of its own.
+A queue and a key identify a unit of work. Each run of that work is a generation (1, 2, 3 …) with its own job.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -10,24 +10,24 @@ from uuid import UUID
 
 _DAY = timedelta(days=1)
 
-#: If the clock has gone back by more than this, a key forgets what happened at the wrong time.
+#: If the clock has gone back by more than this, a key ignores the timestamps written while it was ahead.
 FAR_BACK = timedelta(hours=1)
 
-#: A time that the clocks skip comes at most this long after their jump.
+#: A local time that daylight saving time skips is at most this long after the clock change.
 _LONGEST_JUMP = timedelta(hours=2)
 
 
 class OnConflict(StrEnum):
-    """How to treat a generation whose window is not over."""
+    """What an enqueue does if the key's window is not over."""
 
-    RETURN = "return"  # that generation, untouched
-    NEW_GENERATION = "new_generation"  # another run, once that one is settled
+    RETURN = "return"  # return the existing generation unchanged
+    NEW_GENERATION = "new_generation"  # create another generation, if the existing one has finished
     REJECT = "reject"
-    REPLACE = "replace"  # that generation with the new work, as long as it has never started
+    REPLACE = "replace"  # give the existing generation the new arguments, if it has never started
 
 
 class Window(StrEnum):
-    """Until when a key leads to the generation that exists, if not for a number of seconds."""
+    """How long a key stays unique, where that is not given as a number of seconds."""
 
     FOREVER = "forever"
     UNLESS_FAILED = "unless_failed"  # forever, unless the newest generation has ended without a success
@@ -35,29 +35,25 @@ class Window(StrEnum):
     PENDING = "pending"  # until the newest has started
 
 
-#: The windows that a success keeps open for good.
+#: The windows that never end once a generation has succeeded.
 LASTING = (Window.FOREVER, Window.UNLESS_FAILED)
 
 
 class Standing(Enum):
-    """How far a generation has come."""
+    """How far a generation has progressed."""
 
-    PENDING = "pending"  # it waits, and no attempt of it has ever started
-    STARTED = "started"  # it is unfinished; a claim counts as a start
-    SETTLED = "settled"  # it is finished, or its row is gone
+    PENDING = "pending"  # the job waits, and has never started
+    STARTED = "started"  # the job has started and is unfinished; a claim counts as a start
+    SETTLED = "settled"  # the job has finished, or its row is gone
 
 
 class Call(NamedTuple):
-    """When an enqueue was made that comes through an outbox, perhaps after a later one.
+    """The time of an enqueue that comes through an outbox, and may therefore arrive after a later one."""
 
-    ``at`` is by the outbox's clock, and the id orders those of one instant. ``here`` is the same instant by
-    the clock of the jobs' database. ``until``: no earlier enqueue can arrive after that.
-    """
-
-    at: datetime
-    id: UUID
-    here: datetime
-    until: datetime
+    at: datetime  # when the enqueue was called, by the outbox's clock
+    id: UUID  # orders the calls that have the same timestamp
+    here: datetime  # the same moment by the clock of the jobs' database
+    until: datetime  # no earlier enqueue can arrive after this
 
 
 #: For each part of a key's owner, the alias to which the routers write its row, or None if they don't say.
@@ -65,12 +61,15 @@ type WriteAliases = tuple[str | None, ...]
 
 
 class Intent(NamedTuple):
-    """An enqueue's key and its options. ``names``: the task's job name and aliases.
+    """An enqueue's key and the key's options.
 
-    ``occurrence``: of the schedule that enqueues, in its zone. ``owner``: the model and database of each row
-    that the key is made of, as in ``shop.Order@eu,,shop.Item``. ``write_aliases``: where the routers write
-    these rows; empty if they say nothing. ``drops_expiry``: a replacement does not inherit the expiry of the
-    job that it replaces. No job stores these, or ``call``.
+    - ``names``: the task's job name and aliases.
+    - ``occurrence``: the occurrence of the schedule that enqueues, in the schedule's time zone.
+    - ``owner``: the model and database of each row that the key is made of: ``shop.Order@eu,,shop.Item``.
+    - ``write_aliases``: where the routers write those rows; empty if the routers don't say.
+    - ``drops_expiry``: a replacement does not inherit the expiry of the job that it replaces.
+
+    No job stores these values, or ``call``.
     """
 
     key: str
@@ -89,24 +88,19 @@ class Intent(NamedTuple):
 
 
 class Current(NamedTuple):
-    """The generation that a key leads to: the newest unfinished one, else the newest.
-
-    ``newest``: how far the newest generation has come; ``age``: seconds since its enqueue; ``occurrence``:
-    for which a schedule made it. ``overtaken``: an enqueue that was made after this one has written its work.
-    ``failed``: the newest generation is known to have ended without its work being done.
-    """
+    """The generation that a key refers to: the newest unfinished one, or else the newest."""
 
     name: str
     standing: Standing
-    newest: Standing
-    age: float
-    occurrence: datetime | None = None
-    overtaken: bool = False
-    failed: bool = False
+    newest: Standing  # the stage of the newest generation
+    age: float  # seconds since the newest generation was enqueued
+    occurrence: datetime | None = None  # the occurrence for which a schedule enqueued the newest generation
+    overtaken: bool = False  # an enqueue that was called after this one has already been written
+    failed: bool = False  # the newest generation is known to have ended without doing its work
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether some generation has not been settled."""
+        """Whether any generation of the key is unfinished."""
         return self.standing is not Standing.SETTLED
 
 
@@ -123,7 +117,7 @@ class Admission(Enum):
 
 
 def decide(intent: Intent, current: Current | None) -> Admission:
-    """Return what becomes of an enqueue; ``current`` is None where the key has no generation yet."""
+    """Return what to do with an enqueue. ``current`` is None if the key has no generation yet."""
     if current is not None and current.overtaken and current.name in intent.names:
         return Admission.RETURN
     if current is None or is_over(intent, current):
@@ -143,7 +137,7 @@ def decide(intent: Intent, current: Current | None) -> Admission:
 
 
 def is_over(intent: Intent, current: Current) -> bool:
-    """Whether an enqueue finds the key's window over."""
+    """Whether the key's window has ended by the time of this enqueue."""
     match window := intent.window:
         case Window.FOREVER:
             return False
@@ -153,23 +147,24 @@ def is_over(intent: Intent, current: Current) -> bool:
             return not current.is_unfinished
         case Window.PENDING:
             return current.newest is not Standing.PENDING
-    if intent.occurrence and current.occurrence:  # how late a worker came to either must not matter
+    if intent.occurrence and current.occurrence:  # compare occurrences, as workers may enqueue either late
         return _is_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
 
 
 def rewound(enqueued_at: datetime, window: float, now: datetime) -> datetime:
-    """Return when a window counts as begun whose generation was enqueued in the future.
+    """Return the corrected start of a window whose generation has an enqueue time in the future.
 
-    Its true age is unknown, so it begins anew, and no duplicate gets through. But if the clock was ahead by
-    more than ``FAR_BACK`` and the window together, the window counts as over, so that no new work is lost.
+    The true age is unknown, so the window restarts now, and no duplicate gets through. But if the clock was
+    ahead by more than ``LARGE_CLOCK_REWIND`` plus the window, the window counts as over, so that no new work
+    is lost.
     """
     is_far = (enqueued_at - now - FAR_BACK).total_seconds() > window
     return now - FAR_BACK - timedelta(seconds=window) if is_far else now
 
 
 def _is_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
-    """Whether a window fits between two occurrences. One of days does not miss an hour that clocks skip."""
+    """Whether a window fits between two occurrences. A window of days allows for an hour skipped by DST."""
     before = (earlier - _LONGEST_JUMP).astimezone(later.tzinfo)
     skipped = (later.utcoffset() or timedelta()) - (before.utcoffset() or timedelta())
     if window >= _DAY and skipped > timedelta():

@@ -13,15 +13,15 @@ from django_backwave.core.work import Claimed
 #: The most lanes that one claim reads.
 WIDTH = 1000
 
-#: About so many lanes a second are read again before their gates are due to open: an operator may open them.
+#: About this many lanes per second are read before their gates are due to open, as an operator may open them.
 READ_AGAIN = 100
 
-#: A start that takes this many seconds gives its lane a hint, so that the next ones skip what it has read.
+#: A start that takes this long gives its lane a position hint, so that later starts skip the rows it read.
 SLOW = 0.02
 
 
 class LaneRotation:
-    """Lanes in turn: the one that has waited longest comes first.
+    """A round-robin of lanes: the lane that has waited longest comes first.
 
     A *round* is the series of claims that it takes to fill the free slots. A lane that can't start a job
     *rests*: claims leave it out until the round ends, or longer. The other lanes are *awake*.
@@ -44,7 +44,7 @@ class LaneRotation:
 
     @property
     def awake(self) -> int:
-        """How many lanes don't rest."""
+        """The number of lanes that are not resting."""
         return len(self._awake)
 
     @property
@@ -59,7 +59,7 @@ class LaneRotation:
         self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
 
     def window(self, slots: int) -> list[str]:
-        """Return the next lanes: a few at the start of a round, and many if those gave too little."""
+        """Return the next lanes to read: a few at the start of a round, and many if those had few jobs."""
         if self.in_round:
             return list(islice(self._awake, WIDTH))
         self._wake()
@@ -74,7 +74,7 @@ class LaneRotation:
         self._for_the_round, self._opens_at = [], math.inf
 
     def served(self, lane: str) -> None:
-        """Put a lane at the end."""
+        """Move a lane to the end of the rotation."""
         self._awake.move_to_end(lane)
 
     def rest(self, lane: str, opens_in: float = 0.0) -> None:
@@ -96,7 +96,7 @@ class LaneRotation:
 
 
 class Hints:
-    """Where to begin in lanes in which a start was slow. ``Watermarks`` says why, and does it for queues."""
+    """Position hints for lanes in which a start was slow. ``core/driver/watermarks.py`` explains why."""
 
     def __init__(self) -> None:
         self._hints = dict[str, tuple[QueuePosition, float]]()  # each with the time at which it expires
@@ -106,15 +106,16 @@ class Hints:
         self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
 
     def of(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
-        """Return the hints of those lanes that have one."""
+        """Return the position of each given lane that has a hint."""
         return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
 
     def started(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
-        """Move a lane's hint past a job, or give it one if the start was slow."""
+        """Move a lane's hint past a job that has started, or create a hint if the start was slow."""
         if lane in self._hints or took >= SLOW:
-            end = (
-                self._hints[lane][1] if lane in self._hints else began + min(SHARE * took, FROM_THE_HEAD_CAP)
-            )
+            if lane in self._hints:
+                end = self._hints[lane][1]
+            else:
+                end = began + min(SHARE * took, FROM_THE_HEAD_CAP)
             self._hints[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
 
     def drop(self, lane: str) -> bool:

@@ -26,11 +26,11 @@ HOLD = "hold"
 #: The ``if_failed`` that marks a pair as two generations of a key: see ``store/latches/generation_order.py``.
 ORDER = "order"
 
-#: The values of ``Job.latching``. BLOCKING: children wait for this job. MUST_UNBLOCK: it has ended, and some
-#: of their latches may still have to be opened.
-BLOCKING, MUST_UNBLOCK = 1, 2
+#: The values of ``Job.latching``.
+BLOCKING = 1  # children wait for this job
+MUST_UNBLOCK = 2  # the job has ended, and some of its children's latches may still have to be opened
 
-#: How the cause of a child begins that a parent's end has cancelled.
+#: The prefix of the cause of a child that was cancelled by its parent's end.
 AFTER_CAUSE = "after "
 
 #: ``Latch.ended_as`` of a latch that an operator has opened.
@@ -38,14 +38,14 @@ BY_HAND = -1
 
 
 class Side(StrEnum):
-    """Which relatives of a job; the value is the latch's column with their ids."""
+    """Selects a job's parents or its children. The value is the latch column that holds their ids."""
 
     PARENTS = "parent_id"
     CHILDREN = "child_id"
 
 
 class Parent(NamedTuple):
-    """A job to wait for. Its key, if known, says how it ended after it has been pruned."""
+    """A job to wait for. If the job has been pruned, its key's row still records how it ended."""
 
     id: UUID
     queue: str | None = None
@@ -53,26 +53,26 @@ class Parent(NamedTuple):
 
 
 class ParentInShard(Parent):
-    """A parent whose result or handle has told its shard. Only the enqueue needs that, so it isn't stored."""
+    """A parent whose shard is known from its result or handle. Only the enqueue uses the shard."""
 
     database: str
 
     def __reduce__(self) -> tuple[type[Parent], tuple[object, ...]]:
-        """Pickle a plain parent, which the release before can load."""
+        """Pickle as a plain ``Parent``, which the previous release can load."""
         return Parent, tuple(self)
 
 
 def placed(parent: Parent, database: str | None) -> Parent:
-    """Return a parent that tells its shard, if that is known."""
+    """Return the parent together with its shard, if ``database`` is known."""
     if database is None:
         return parent
-    told = ParentInShard(*parent)
-    told.database = database
-    return told
+    located = ParentInShard(*parent)
+    located.database = database
+    return located
 
 
 def in_another_shard(name: str, parent_id: UUID, there: str, here: str) -> str:
-    """Return why a child can't be enqueued."""
+    """Return the error message for a child whose parent is in another shard."""
     return (
         f"{name} goes to {here!r}, and can't come after the job {parent_id} in another shard, {there!r}. "
         f"Enqueue it there with using(database={there!r}). Only if its rows are in {here!r}, let a job that "
@@ -85,7 +85,7 @@ type NewLatch = tuple[UUID, int | None, bool | None]
 
 
 def opens(if_failed: str, state: int) -> bool:
-    """Whether a parent in this state lets its child go."""
+    """Whether a parent in this state opens its child's latch."""
     return state == SUCCEEDED or (if_failed == IfFailed.RUN_ANYWAY and state in TERMINAL)
 
 

@@ -1,7 +1,7 @@
-"""Says which limits a job must pass. The worker's code decides that, and not the lane that the job is in.
+"""Determines which limits a job must pass. The worker's code decides that, not the lane that the job is in.
 
-Jobs that wait already keep their lane. So after ``turns`` is added they count as one tenant, and after a
-shared limit is split, a job that waits for its new limit can delay other handlers' jobs behind it.
+Jobs that are already waiting keep their lane. So after ``turns`` is added they count as one tenant. And after
+a shared limit is split, a job that waits for its new limit can delay other handlers' jobs behind it.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,27 +14,27 @@ from typing import NamedTuple
 from django_backwave.core.limits import lane_of, limit_of, tenant_of
 from django_backwave.core.work import Claimed
 
-#: What a job must pass: for each of its limits, the lane that it would have under that limit.
+#: The gates that a job must pass: for each of the job's limits, its lane under that limit.
 type Route = tuple[str, ...]
 
 
 class JobLimits(NamedTuple):
-    """What code says of one job name."""
+    """The limits that the code declares for one job name."""
 
-    names: tuple[str, ...]  # of its limits; the first names its lanes
-    each: str | None  # the format of its tenants, if a limit counts for each
+    names: tuple[str, ...]  # the names of the limits; the job waits in a lane of the first
+    each: str | None  # the format string that yields the tenant, if a limit counts per tenant
     lane: Callable[[str], str]  # returns the lane for a payload
     turns_only: bool  # the job has ``turns`` and no limit
 
 
 class Routes:
-    """The limits of one worker's code."""
+    """Looks up routes in the limits that one worker's code declares."""
 
     def __init__(self, by_job: Mapping[str, JobLimits]) -> None:
         self._by_job = by_job
         self._by_limit = dict[str, list[JobLimits]]()
-        for its in by_job.values():
-            self._by_limit.setdefault(its.names[0], []).append(its)
+        for limits in by_job.values():
+            self._by_limit.setdefault(limits.names[0], []).append(limits)
 
     def __contains__(self, name: str) -> bool:
         """Whether the code gives this job name a limit or turns."""
@@ -43,9 +43,9 @@ class Routes:
     def usual(self, lane: str) -> Route | None:
         """Return the route of the jobs that this code puts into a lane; None if it puts none there."""
         tenant = tenant_of(lane)
-        for its in self._by_limit.get(limit_of(lane), ()):
-            if its.each is None or can_give(its.each, tenant):
-                return _route(its, tenant)
+        for limits in self._by_limit.get(limit_of(lane), ()):
+            if limits.each is None or can_give(limits.each, tenant):
+                return _route(limits, tenant)
         return None
 
     def of_name(self, name: str, lane: str) -> Route:
@@ -53,36 +53,36 @@ class Routes:
 
         If this code gives the name no limit, the job must still pass the limits of its lane.
         """
-        if its := self._by_job.get(name):
-            return _route(its, tenant_of(lane))
+        if limits := self._by_job.get(name):
+            return _route(limits, tenant_of(lane))
         return self.usual(lane) or (lane,)
 
     def of_job(self, job: Claimed) -> Route:
-        """Return the route of a job, with the tenant that its arguments give."""
-        its, lane = self._by_job.get(job.name), job.lane or ""
-        return self.of_name(job.name, its.lane(job.payload) if its and its.each else lane)
+        """Return the route of a job, with the tenant derived from the job's arguments."""
+        limits, lane = self._by_job.get(job.name), job.lane or ""
+        return self.of_name(job.name, limits.lane(job.payload) if limits and limits.each else lane)
 
     def own_lane(self, name: str, payload: str, lane: str | None) -> str:
-        """Return the lane that this code gives a job. Without a limit it stays in its own."""
-        its = self._by_job.get(name)
-        return its.lane(payload) if its else lane or ""
+        """Return the lane in which this code puts a job. A job without a limit keeps its current lane."""
+        limits = self._by_job.get(name)
+        return limits.lane(payload) if limits else lane or ""
 
     def has_other_tenants(self, name: str, lane: str) -> bool:
-        """Whether the job's ``each`` can't give this lane's tenant. Then the lane may mix several tenants."""
-        its = self._by_job.get(name)
-        return bool(its and its.each and not can_give(its.each, tenant_of(lane)))
+        """Whether the job's ``each`` can't yield this lane's tenant, so that the lane may mix tenants."""
+        limits = self._by_job.get(name)
+        return bool(limits and limits.each and not can_give(limits.each, tenant_of(lane)))
 
     def may_close(self, name: str) -> bool:
         """Whether a job's ``SlowDown`` closes its first limit."""
         return name in self._by_job and not self._by_job[name].turns_only
 
 
-def _route(its: JobLimits, tenant: str) -> Route:
-    return tuple(lane_of(name, tenant) for name in its.names)
+def _route(limits: JobLimits, tenant: str) -> Route:
+    return tuple(lane_of(name, tenant) for name in limits.names)
 
 
 def can_give(each: str, tenant: str) -> bool:
-    """Whether the format ``each`` gives this tenant for some arguments."""
+    """Whether the format string ``each`` yields this tenant for some arguments."""
     return bool(tenant) and fnmatchcase(tenant, _pattern(each))
 
 

@@ -1,11 +1,11 @@
 """Decides how many jobs a limit lets start (G15).
 
-A limited job waits in a *lane*, ``"crm/tenant:7"``, which only says whose turn it is. It starts through one
-*gate* for each of its limits. A gate has the places and the pace: the tenant's own if the limit counts for
-``each``, else the limit's, ``"crm"``.
+A limited job waits in a *lane*, such as ``"crm/tenant:7"``. Lanes only decide whose turn it is. To start, the
+job must pass one *gate* for each of its limits. A gate has places and a pace. If the limit has ``each``,
+every tenant has a gate of its own; otherwise all tenants share the limit's gate, ``"crm"``.
 
-A running job holds one *place*, of ``at_once``. The *pace* allows ``starts`` in ``per`` seconds. A gate is
-*shut* while it lets no job start, for whatever reason, and *closed* for the time that a ``SlowDown`` set.
+A running job holds one of ``at_once`` *places*. The *pace* is a rate limit of ``starts`` in ``per`` seconds.
+A gate is *shut* while it lets no job start for any reason, and *closed* for the time that a ``SlowDown`` set.
 """
 
 import math
@@ -30,7 +30,7 @@ def limit_of(lane: str) -> str:
 
 
 def tenant_of(lane: str) -> str:
-    """Return whose lane it is."""
+    """Return the tenant part of a lane's name."""
     return lane.partition("/")[2]
 
 
@@ -44,7 +44,7 @@ class Head(NamedTuple):
 
 
 class Numbers(NamedTuple):
-    """What a gate allows; None means any number."""
+    """The concurrency and rate that a gate allows. None means unlimited."""
 
     at_once: int | None = None
     starts: int | None = None
@@ -52,7 +52,7 @@ class Numbers(NamedTuple):
 
     @property
     def burst(self) -> int:
-        """How many jobs may start at one instant."""
+        """How many jobs may start at the same moment."""
         return max(1, (self.starts or 0) // 10)
 
     @property
@@ -64,11 +64,11 @@ class Numbers(NamedTuple):
 class LimitRule(NamedTuple):
     """A limit as code declares it."""
 
-    each: bool  # whether it counts for each tenant
+    each: bool  # whether the limit counts per tenant
     numbers: Numbers
     jobs: tuple[str, ...] = ()  # the names of the jobs that must pass it
-    was: tuple[str, ...] = ()  # its former names, if it is named after a job that has aliases
-    formats: tuple[str, ...] = ()  # the formats that make its tenants from a job's arguments
+    was: tuple[str, ...] = ()  # the limit's former names, if it is named after a job that has aliases
+    formats: tuple[str, ...] = ()  # the format strings that derive tenants from a job's arguments
 
 
 class LimitRow(NamedTuple):
@@ -96,13 +96,13 @@ class LimitRow(NamedTuple):
         return self.takes % LAST_COUNT + 1
 
     def over(self, numbers: Numbers) -> Numbers:
-        """Return ``numbers``, overridden by what an operator has set on this row. ``at_once=0`` stays."""
+        """Return ``numbers`` with an operator's overrides from this row. ``at_once=0`` is not overridden."""
         at_once = numbers.at_once if self.set_at_once is None or numbers.at_once == 0 else self.set_at_once
         return Numbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
 
 
 class PlaceRow(NamedTuple):
-    """A place. It is ``held`` while the attempt that it names is RUNNING, so nobody has to give it back."""
+    """A place's row. The place is ``held`` while its attempt is RUNNING, so it needs no explicit release."""
 
     gate: str
     number: int
@@ -116,7 +116,10 @@ class PlaceRow(NamedTuple):
 
 
 class Gate:
-    """One gate at the instant ``at``. ``level``: the starts that the pace has not earned back yet."""
+    """The state of one gate at the time ``at``.
+
+    The pace is a leaky bucket: each start raises ``level`` by one, and ``level`` falls at ``rate``.
+    """
 
     def __init__(
         self,
@@ -128,19 +131,18 @@ class Gate:
         shared: bool = True,
         has_row: bool = True,
     ) -> None:
-        """``shared``: if the gate is shut, it is shut for all tenants. ``has_row``: ``row`` is stored."""
+        """``shared``: the gate applies to all tenants. ``has_row``: ``row`` exists in the database."""
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
         self.rate, self.least_fence = numbers.rate, fence_at(at)
         self.held = sum(place.held for place in places)
-        self.kept = (
-            0  # starts reserved for another queue that has asked for its turn; see ``gate_rotation.py``
-        )
+        # Starts reserved for another queue that has asked for its turn; see ``gate_rotation.py``.
+        self.kept = 0
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
         if rate := self.rate:
             left = min(row.spent, numbers.burst) - (at - row.spent_at).total_seconds() * rate
-            # After a closing one job starts, and the others follow at the pace.
+            # When the gate reopens after a ``SlowDown``, one job starts, and the others follow at the pace.
             self.level = max(0.0, left, numbers.burst - 1 + self.closed_for * rate)
 
     @property
@@ -150,12 +152,12 @@ class Gate:
 
     @property
     def opens_in(self) -> float:
-        """Seconds until a closing and the pace allow a start."""
+        """Seconds until the gate is no longer closed and its pace allows a start."""
         rate = self.rate
         return max(0.0, self.closed_for, (self.level + 1 - self.numbers.burst) / rate if rate else 0.0)
 
     def room(self, most: int) -> int:
-        """Return how many jobs may start now."""
+        """Return how many jobs may start now, up to ``most``."""
         if self.numbers.at_once is not None:
             most = min(most, self.numbers.at_once - self.held - self.kept)
         if self.rate:
@@ -212,39 +214,39 @@ def allot(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[st
 
     The lanes in ``once`` get at most one slot.
     """
-    room = {gate: gate.room(slots) for its in gates.values() for gate in its}
-    line, turns = deque(gates), list[str]()
-    while line and len(turns) < slots:
-        lane = line.popleft()
+    room = {gate: gate.room(slots) for lane_gates in gates.values() for gate in lane_gates}
+    waiting, turns = deque(gates), list[str]()
+    while waiting and len(turns) < slots:
+        lane = waiting.popleft()
         if all(room[gate] for gate in gates[lane]):
             for gate in gates[lane]:
                 room[gate] -= 1
             turns.append(lane)
             if lane not in once:
-                line.append(lane)
+                waiting.append(lane)
     return turns
 
 
 class Grant(NamedTuple):
-    """Permission to start one job of a lane, valid while its places and paces are still as read."""
+    """Permission to start one job of a lane, valid only if its places and paces are unchanged since read."""
 
     lane: str
     gates: Sequence[Gate]
     places: Sequence[PlaceRow]
     paces: Sequence[Gate]  # the gates that count this start
-    fencing_number: int | None  # for the job that starts, and written to all its places; None without places
+    fencing_number: int | None  # given to the job and written to all its places; None without places
 
     @classmethod
     def of(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
-        """Return the grant of these places."""
+        """Return a grant for these places, with a fencing number above all their earlier ones."""
         above = [place.fence + 1 for place in places if place.fence < LAST_COUNT]
         fence = max([gates[0].least_fence, *above]) if places else None
         return cls(lane, gates, places, [gate for gate in gates if gate.rate], fence)
 
 
 def fence_at(at: datetime) -> int:
-    """Return the least fencing number of an instant, which is its Unix time in microseconds.
+    """Return the lowest fencing number for a timestamp, which is its Unix time in microseconds.
 
-    So a place's numbers keep rising even after its row was pruned.
+    Because the numbers follow the clock, they keep rising even after a place's row was pruned.
     """
     return round(at.timestamp() * 1_000_000)

@@ -3,7 +3,7 @@
 import hashlib
 from enum import StrEnum
 
-#: Seconds for which a prepared enqueue may be carried out, unless it says otherwise.
+#: How long a prepared enqueue may be carried out, unless it has its own deadline.
 DEADLINE = 300.0
 
 #: Seconds for which an operation is remembered after its deadline.
@@ -12,12 +12,13 @@ REMEMBERED = 24 * 3600.0
 #: The cause of the row that keeps an enqueue from being applied too late.
 RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"
 
-#: The digests of the operation that a job with ``keep`` leaves when it is pruned, and of its delivery's.
-SUCCEEDED_AND_PRUNED, DELIVERED = "succeeded", "delivered"
+#: The digests of the operation rows left behind when a job with ``keep``, or its outbox delivery, is pruned.
+SUCCEEDED_AND_PRUNED = "succeeded"
+DELIVERED = "delivered"
 
 
 def prune_digest(queue: str = "") -> str:
-    """Return the digest of the operation that records an early prune of a queue, or of all."""
+    """Return the digest of the operation that records an early prune of one queue, or of all queues."""
     return hashlib.sha256(f"prune {queue}".encode()).hexdigest()
 
 
@@ -33,12 +34,12 @@ class Confirmed(StrEnum):
 
     IN_TRANSACTION = "in_transaction"  # the caller's commit is pending
     COMMITTED = "committed"
-    COMMITTED_DURABLE = "committed_durable"  # it is on disk, too: a power loss does not undo it
+    COMMITTED_DURABLE = "committed_durable"  # the commit is also on disk, and survives a power loss
 
 
 class Resolution(StrEnum):
     """Whether a prepared enqueue was applied."""
 
     APPLIED = "applied"
-    NOT_APPLIED = "not_applied"  # and it never will be
+    NOT_APPLIED = "not_applied"  # the enqueue was not applied, and never will be
     UNKNOWN = "unknown"  # a transaction that may apply it is still open, or too much time has gone by

@@ -1,4 +1,4 @@
-"""How long to wait before the next try: plain numbers in, seconds out."""
+"""Computes the delay before a retry, and validates delays."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from datetime import timedelta
 
 from django_backwave.core.bounds import LONGEST
 
-#: Nothing is ever due again sooner than this, in seconds: a failing job must not spin.
+#: The minimum delay before a retry, in seconds, so that a failing job can't spin.
 SHORTEST_DELAY = 1.0
 
-#: Bounds, in seconds, of the wait between two tries to route one job.
-UNROUTABLE_FIRST, UNROUTABLE_CAP = 5.0, 60.0
+#: The bounds, in seconds, of the wait before an unroutable job is offered to workers again.
+UNROUTABLE_FIRST = 5.0
+UNROUTABLE_CAP = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,7 +20,7 @@ class Backoff:
     """Exponential backoff with a cap and jitter, stored with each job as numbers.
 
     No delay is shorter than 1 second. A job that keeps losing its worker may wait longer than its delay, but
-    not beyond ``cap``, so that it doesn't run beside the job that kills the workers again.
+    not beyond ``cap``. That keeps it from running again beside the job that kills the workers.
 
     Args:
         base: The delay in seconds after the first failure. Each further failure doubles it.
@@ -60,21 +61,21 @@ class Backoff:
 
         ``jitter`` is a random number in [0, 1), handed in by the caller.
         """
-        doublings = min(max(failures, 1) - 1, 64)  # 2.0**64 is past any cap and no overflow
+        doublings = min(max(failures, 1) - 1, 64)  # 2.0**64 exceeds any cap, but doesn't overflow
         full = min(self.cap, self.base * 2.0**doublings)
         return max(SHORTEST_DELAY, full * (1.0 - self.jitter * jitter))
 
 
 def duration(value: object, *, least: float = 0.0, below: float = 1e300) -> float | None:
-    """Return a number of seconds or a timedelta in seconds; None if it is neither, or out of range."""
+    """Convert a number or a timedelta to seconds. Return None for another type, or a value out of range."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds < below:
-        return None  # so is NaN
+        return None  # NaN is out of range too
     return float(seconds)
 
 
 def delay_seconds(word: str, delay: float | timedelta) -> float:
-    """Return the delay that a handler asks for in seconds; ``word`` is what it asks with.
+    """Return the delay that a handler requests, in seconds. ``word`` names the request in error messages.
 
     Raises TypeError if it is neither a number nor a timedelta, and ValueError if it is out of range.
     """

@@ -30,7 +30,7 @@ class Report(NamedTuple):
 
     @property
     def withdrawn(self) -> bool:
-        """Whether the job is handed back before anybody has looked for its handler."""
+        """Whether the job is handed back before the worker even looked up its handler."""
         return self.took is None and self.started_after is None and isinstance(self.outcome, Released)
 
     @property
@@ -40,7 +40,7 @@ class Report(NamedTuple):
 
     @property
     def is_expected(self) -> bool:
-        """Whether the handler has declared that this failure is nothing for error trackers."""
+        """Whether the handler has declared this failure as expected, so that error trackers ignore it."""
         return isinstance(self.outcome, Failed) and self.outcome.expected
 
     def as_written(self, verdict: Verdict) -> Report:
@@ -69,9 +69,9 @@ class Renewal(Enum):
     """The result of renewing one lease."""
 
     RENEWED = "renewed"
-    CANCEL_REQUESTED = "cancel requested"  # renewed, and the handler shall stop
+    CANCEL_REQUESTED = "cancel requested"  # the lease is renewed, but the handler must stop
     LOST = "lost"
-    UNKNOWN = "unknown"  # the row was locked by somebody else: ask again
+    UNKNOWN = "unknown"  # another transaction had locked the row, so try again
 
 
 class StopReason(Enum):
@@ -105,7 +105,7 @@ class Tick:
 class Scanned:
     """The queues with ready jobs, each with the seconds until its earliest is due (0: due now).
 
-    ``sent_at``: the instant before the scan was sent, which other commands may have kept waiting.
+    ``sent_at``: the time just before the scan was sent. Other commands may have delayed the sending.
     """
 
     now: float
@@ -120,19 +120,19 @@ class ClaimAnswered:
     now: float
     command: Claim
     jobs: Sequence[Claimed]
-    sent_at: float  # the instant before the claim was sent, from which its leases count
+    sent_at: float  # the time just before the claim was sent, from which its leases count
     start_after: tuple[QueuePosition, ...] = ()  # up to here, the queue has only jobs with paused names
-    not_run: int = 0  # how many more jobs had expired or went to their lanes
-    skipped: int = 0  # how many more were due, but can't be prefetched and found no free slot
+    not_run: int = 0  # how many further jobs had expired or were moved to their lanes
+    skipped: int = 0  # how many further jobs were due, but can't be prefetched and found no free slot
     queues_with_lanes: frozenset[str] = frozenset()  # the queues in which jobs went to their lanes
     needs_release: bool = False  # the worker holds leases that are not in ``jobs``, and must hand them back
-    more: bool = False  # from lanes only: the next claim may find a job at once
+    more: bool = False  # from lanes only: the next claim may find a job immediately
     again_in: float = math.inf  # from lanes only: seconds until a limit may let a job start
 
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """A handler that has a timeout has begun; it may run for this many seconds from now."""
+    """A handler with a timeout has started, and may run for ``timeout`` seconds from now."""
 
     now: float
     key: AttemptKey
@@ -149,7 +149,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """The answer to Withdraw: the reports of those attempts that had not started, and now never will."""
+    """The answer to ``Withdraw``: the reports of the attempts that had not started, and now never will."""
 
     now: float
     reports: Sequence[Report]
@@ -173,7 +173,7 @@ class Settled:
 
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """A heartbeat returned. ``sent_at``: the instant before it was sent."""
+    """A heartbeat has returned. ``sent_at``: the time just before it was sent."""
 
     now: float
     renewals: Mapping[AttemptKey, Renewal]
@@ -182,7 +182,7 @@ class Renewed:
 
 @dataclass(frozen=True, slots=True)
 class Recounted:
-    """A handler with steps has changed its job's failures before this attempt, or how many it may have."""
+    """A handler with steps has changed its job's count of earlier failures, or its ``max_attempts``."""
 
     now: float
     key: AttemptKey
@@ -203,7 +203,7 @@ class Retimed:
 
 @dataclass(frozen=True, slots=True)
 class ChoreDone:
-    """A sweep, a prune or a release of unknown rows is done; ``more``: its bound was reached."""
+    """A sweep, a prune or a ``ReleaseUnknown`` has finished. ``more``: it left work undone."""
 
     now: float
     command: Chore | ReleaseUnknown
@@ -227,7 +227,7 @@ class DatabaseBack:
 
 @dataclass(frozen=True, slots=True)
 class Woken:
-    """A hint that a queue has something due (None: some queue). It only saves time.
+    """A hint that a queue (None: any queue) has a due job. The hint only saves waiting for the next scan.
 
     ``lane``: where the job waits under a limit. ``more``: other jobs may follow without a hint.
     """
@@ -240,7 +240,7 @@ class Woken:
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """A heartbeat read what operators have paused: all of it, queues and job names."""
+    """A heartbeat has read the complete sets of paused queues and paused job names."""
 
     now: float
     queues: frozenset[str]
@@ -249,7 +249,7 @@ class Paused:
 
 @dataclass(frozen=True, slots=True)
 class Unable:
-    """All the job names that this worker can't run for now, because it gets no runner. Others may."""
+    """All job names that this worker can't run for now, because it gets no runner. Other workers may."""
 
     now: float
     names: frozenset[str]
@@ -257,9 +257,9 @@ class Unable:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """The worker should stop: claim nothing more, wait, hand back.
+    """The worker should stop: claim no more jobs, wait for running ones, and hand back the rest.
 
-    ``patient``: wait for the jobs that it holds without the shutdown timeout, as at ``max_jobs``.
+    ``patient``: wait for the running jobs without the shutdown timeout, as at ``max_jobs``.
     """
 
     now: float
@@ -288,7 +288,7 @@ Event = (
 )
 
 
-# Commands: what to do. Those for the database are answered by exactly one event each.
+# Commands: what to do. Each database command is answered by exactly one event.
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,12 +300,12 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Claim up to ``limit`` due jobs of a queue, or of its lanes if ``is_lanes(queue)``."""
+    """Claim up to ``limit`` due jobs of a queue, or of its lanes if ``is_lanes_name(queue)``."""
 
     queue: str
     limit: int
-    slots: int  # the worker's free slots: at most so many of the jobs may be ones that can't be prefetched
-    skip_names: tuple[str, ...] = ()  # the paused job names, and those of ``unable``
+    slots: int  # the worker's free slots, which cap the number of jobs that can't be prefetched
+    skip_names: tuple[str, ...] = ()  # the paused job names, plus the names in ``unable``
     start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
     more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
     unable: frozenset[str] = frozenset()  # for lanes only: the names that this worker alone skips
@@ -320,14 +320,14 @@ class Settle:
 
 @dataclass(frozen=True, slots=True)
 class Chore:
-    """Do one slice of the regular duty with this name; ``driver.chores`` lists them."""
+    """Run one batch of the named maintenance task. ``driver/maintenance_timer.py`` lists the tasks."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseUnknown:
-    """Hand back every job held under this worker's name except for the ones it knows."""
+    """Hand back every job leased to this worker, except for the ``known`` attempts."""
 
     known: frozenset[AttemptKey]
 
@@ -342,7 +342,7 @@ class Start(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """Don't start those of these attempts that still wait for a slot. ``Withdrawn`` is the answer."""
+    """Don't start the given attempts if they still wait for a slot. ``Withdrawn`` is the answer."""
 
     keys: frozenset[AttemptKey]
 
@@ -365,9 +365,9 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Overdue:
-    """Record that this report was made for a handler that did not stop at its timeout.
+    """Announce that the driver has made this report for a handler that did not stop at its timeout.
 
-    Its code still runs and keeps its slot; whatever it reports itself will be dropped.
+    The handler still runs and keeps its slot. Its own report will be dropped.
     """
 
     report: Report
@@ -375,7 +375,7 @@ class Overdue:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """Record that the worker stops with a failure, because overdue handlers hold too many of its slots."""
+    """Announce that the worker stops with a failure, because overdue handlers hold too many of its slots."""
 
     overdue: int
 

@@ -1,4 +1,4 @@
-"""Reads how long another service wants to be left alone."""
+"""Parses how long another service asks us to wait, as in a ``Retry-After`` header."""
 
 import math
 import re
@@ -9,13 +9,16 @@ from typing import NamedTuple
 
 from django_backwave.core.policy import SHORTEST_DELAY, delay_seconds
 
-#: Seconds where a header says nothing, and the most that one is believed.
-USUAL, LONGEST = 60.0, 24 * 3600.0
+#: The wait if a header is missing or can't be parsed.
+USUAL = 60.0
 
-#: Numbers from this one on are Unix times: as a delay it would be 31 years.
+#: A longer wait in a header is cut to this.
+LONGEST = 24 * 3600.0
+
+#: Numbers this large are Unix times: as a delay in seconds, this would be 31 years.
 _UNIX_TIME = 10**9
 
-#: The longest quota is a month's, so a number above it is most likely milliseconds.
+#: No quota period is longer than a month, so a larger number is most likely in milliseconds.
 _MONTH = 31 * LONGEST
 
 _UNITS = {
@@ -33,14 +36,14 @@ type RetryAfter = float | timedelta | datetime | str | bytes | None
 
 
 class Wait(NamedTuple):
-    """Seconds, or the instant that replaces them."""
+    """A wait in seconds, or until a timestamp. If ``until`` is set, it takes precedence."""
 
     seconds: float = USUAL
     until: datetime | None = None
 
 
 def read_retry_after(given: RetryAfter) -> Wait:
-    """Return how long to wait. No header raises an error. A datetime must be aware."""
+    """Return how long to wait. A malformed header never raises. A datetime must be aware."""
     if given is None:
         return Wait()
     if isinstance(given, datetime):
@@ -71,7 +74,7 @@ def _read_text(text: str) -> Wait:
 
 
 def _with_units(text: str) -> float | None:
-    """Return the seconds of a text such as ``6m0s``, ``250ms`` or ``2 minutes``."""
+    """Return the seconds in a string such as ``6m0s``, ``250ms`` or ``2 minutes``."""
     amounts = [(float(number), _UNITS.get(unit.lower())) for number, unit in _AMOUNT.findall(text)]
     if not amounts or _AMOUNT.sub("", text) or not all(unit for _, unit in amounts):
         return None
@@ -79,7 +82,7 @@ def _with_units(text: str) -> float | None:
 
 
 def _as_unix_time(number: float) -> datetime | None:
-    """Return the instant of a Unix time in seconds or milliseconds, as in X-RateLimit-Reset."""
+    """Convert a Unix time in seconds or milliseconds, as in X-RateLimit-Reset. None for other numbers."""
     for unit in (1, 1000):
         if _UNIX_TIME * unit <= number < 10 * _UNIX_TIME * unit:
             return datetime.fromtimestamp(number / unit, UTC)
@@ -87,5 +90,5 @@ def _as_unix_time(number: float) -> datetime | None:
 
 
 def bounded(seconds: float) -> float:
-    """Return a header's seconds within the bounds."""
+    """Clamp a header's seconds to the shortest and the longest allowed wait."""
     return min(max(seconds, SHORTEST_DELAY), LONGEST)

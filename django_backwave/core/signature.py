@@ -1,6 +1,6 @@
-"""Signatures of handlers as text, and whether stored calls survive the change from one to another.
+"""Converts handlers' signatures to and from text, and checks whether stored calls fit a changed signature.
 
-Only what binding looks at counts: order, names and kinds of parameters, and which of them have a default.
+Only what affects argument binding counts: the order, names and kinds of parameters, and which have a default.
 """
 
 import ast
@@ -12,7 +12,7 @@ _BY_NAME = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
 
 class _Default:
-    """Stands for any default."""
+    """A placeholder for any default value."""
 
     def __repr__(self) -> str:
         return "..."
@@ -34,7 +34,7 @@ def as_text(signature: Signature) -> str:
 
 
 def from_text(text: str) -> Signature:
-    """Return the signature that ``as_text`` made this of. Raises ValueError; nothing of it is run."""
+    """Parse the output of ``as_text``, without executing any of it. Raises ValueError."""
     try:
         tree = ast.parse(f"def _ {text}: ...")
     except SyntaxError:
@@ -46,9 +46,9 @@ def from_text(text: str) -> Signature:
 
 
 def breach(before: Signature, after: Signature) -> str | None:
-    """Return why some call that fits one signature does not mean the same to another, or None.
+    """Return why a call that fits ``before`` may break under ``after``, or None if no call can.
 
-    It does not if it does not bind, or if what was given by position would be taken for something else.
+    A call breaks if it no longer binds, or if a positional argument would go to a different parameter.
     """
     for number, names in _calls(before, after):
         if _misfit(before, number, names) is None:
@@ -79,10 +79,10 @@ def _parameters(arguments: ast.arguments) -> Iterator[Parameter]:
 
 
 def _calls(before: Signature, after: Signature) -> Iterator[tuple[int, set[str]]]:
-    """Yield calls that stand for all that fit ``before``: how many arguments by position, and which by name.
+    """Yield calls that represent all calls that fit ``before``, as (positional count, keyword names).
 
-    For each number by position these are the call with the fewest names and the one with the most. Whatever
-    is missing in any other one is missing in the first, and whatever is too much is too much in the second.
+    For each positional count, these are the call with the fewest keywords and the call with the most. If any
+    call lacks an argument, so does the first, and if any call has a surplus argument, so does the second.
     """
     further = any(each.kind is Parameter.VAR_POSITIONAL for each in before.parameters.values())
     longest = max(len(_plain(before)), len(_plain(after))) + 1 if further else len(_plain(before))
@@ -96,7 +96,7 @@ def _calls(before: Signature, after: Signature) -> Iterator[tuple[int, set[str]]
 
 
 def _further_names(before: Signature, after: Signature) -> set[str]:
-    """Return names beyond its parameters with which a signature may have been called, and that may matter."""
+    """Return the keyword names that ``**kwargs`` of ``before`` may have taken, and that may matter now."""
     if not any(each.kind is Parameter.VAR_KEYWORD for each in before.parameters.values()):
         return set()
     own = {each.name for each in before.parameters.values() if each.kind in _BY_NAME}
@@ -112,14 +112,14 @@ def _misfit(signature: Signature, number: int, names: set[str]) -> str | None:
 
 
 def _moved(before: Signature, after: Signature) -> bool:
-    """Whether a place among the positional parameters is another one's now; a new name for one is no move."""
+    """Whether a positional argument now goes to a different parameter. A renamed parameter doesn't count."""
     pairs = zip(_places(before, after), _places(after, before), strict=False)
     olds, news = _names(before), _names(after)
     return any(old != new and (old in news or new in olds) for old, new in pairs)
 
 
 def _places(signature: Signature, other: Signature) -> list[str]:
-    """Return what takes the first argument by position, the second, and so on; ``*``: any further one."""
+    """Return the name of the parameter that takes each positional argument; ``*`` stands for ``*args``."""
     plain = _plain(signature)
     further = len(_plain(other)) + 1 - len(plain)
     return [*plain, *["*"] * further] if "*" in _names(signature) else plain

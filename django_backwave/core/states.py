@@ -1,4 +1,4 @@
-"""The states of a job, the outcomes of an attempt, and the one table of legal moves."""
+"""The states of a job, the outcomes of an attempt, and the table of legal state transitions."""
 
 from enum import IntEnum, StrEnum
 
@@ -6,13 +6,13 @@ from enum import IntEnum, StrEnum
 class JobState(IntEnum):
     """The state of a job. The numbers are stored in rows, and never change."""
 
-    WAITING = 0  # for other jobs to finish, or in the lane of a limit
-    READY = 1  # to be claimed as soon as it is due
+    WAITING = 0  # waits for other jobs to finish, or in the lane of a limit
+    READY = 1  # can be claimed as soon as it is due
     RUNNING = 2  # claimed: a worker holds its lease
     SUCCEEDED = 3
     CANCELLED = 4
-    DEAD_LETTERED = 5  # its failures are used up
-    QUARANTINED = 6  # no worker could route it for longer than the grace
+    DEAD_LETTERED = 5  # has failed, and will not be retried
+    QUARANTINED = 6  # was unroutable for longer than the grace period
 
     @property
     def label(self) -> str:
@@ -31,17 +31,17 @@ SUCCEEDED, CANCELLED = JobState.SUCCEEDED.value, JobState.CANCELLED.value
 
 TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
-#: Not claimed by anybody, and to run.
+#: The states of jobs that have yet to run, and that no worker has claimed.
 PENDING = frozenset({JobState.WAITING, JobState.READY})
 UNFINISHED = PENDING | {JobState.RUNNING}
 
-#: Terminal states that get a reaction, and that a discard may leave.
+#: The states of dead letters. Such jobs trigger a reaction, and can be discarded.
 GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
-#: Terminal states that a requeue may leave.
+#: The terminal states from which a job can be requeued.
 REQUEUEABLE = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED})
 
-#: Every legal move. The tests and the simulator check every store function against this table.
+#: Every legal transition. The tests and the simulator check every store function against this table.
 MOVES: dict[JobState, frozenset[JobState]] = {
     JobState.WAITING: frozenset({JobState.READY, JobState.RUNNING, JobState.CANCELLED}),
     JobState.READY: frozenset({JobState.WAITING, JobState.RUNNING, JobState.CANCELLED}),

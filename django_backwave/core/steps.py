@@ -1,4 +1,4 @@
-"""Steps: what a job has done so far, so that its next attempt goes on from there."""
+"""Steps record what a job has done so far, so that its next attempt continues from there."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,20 +9,21 @@ from typing import Any, Literal, NamedTuple, Self
 
 from django_backwave.core.bounds import MARK_LENGTH
 
-#: The most steps that one job keeps, and the most bytes of their results. Each waking reads them all.
-MOST_STEPS, MOST_BYTES = 1000, 4 * 2**20
+#: The most steps per job, and the total size of their results. Each time a job resumes, it reads them all.
+MOST_STEPS = 1000
+MOST_BYTES = 4 * 2**20
 
-#: The most events that a job has not received yet.
+#: The most events that may wait for one job to receive them.
 MOST_EVENTS = 1000
 
-#: Precedes a step's name in its mark, and so keeps it apart from the names of ``once()``.
+#: Precedes a step's name in its mark, so that step names can't collide with the names of ``once()``.
 PREFIX = "/"
 
 STEP_LENGTH = MARK_LENGTH - len(PREFIX)
 
 
 class Kind(StrEnum):
-    """The method of the context that has made a step."""
+    """The method of the job's context that created a step."""
 
     STEP = "step"
     SLEEP = "sleep"
@@ -30,15 +31,16 @@ class Kind(StrEnum):
 
 
 class StepRecord(NamedTuple):
-    """A step as its mark has it. One that is ``done`` has a ``result`` (JSON text) or an ``error``.
+    """A step as stored in its mark. A step that is ``done`` has a ``result`` (JSON text) or an ``error``.
 
     ``detail`` may have:
 
-    - ``deleted``: the places of the rows among the job's arguments that its steps have deleted so far;
-    - ``typed``: its result has tags;
+    - ``deleted``: the positions of the model instances in the job's arguments that steps have deleted so far;
+    - ``typed``: the result has type tags;
     - ``call``: hashes of the function's arguments;
-    - ``causes``: the classes of its error; ``words``: what ``steps=`` had when it failed, or began to wait;
-    - ``after_error``: it has run while the handler handled an error that no retry follows;
+    - ``causes``: the classes of the error;
+    - ``words``: the names that ``steps=`` declared when the step failed, or began to wait;
+    - ``after_error``: the step ran while the handler was handling an error that no retry follows;
     - ``max_attempts``: the job's own number, while the job's row may have that of the step;
     - ``events``: the names that a receive waits for, if there are several; ``event``: the one that came.
     """
@@ -53,7 +55,7 @@ class StepRecord(NamedTuple):
     detail: Mapping[str, Any] = MappingProxyType({})
 
     def noting(self, **detail: Any) -> Self:
-        """Return the step with more in its ``detail``."""
+        """Return a copy of the step with these entries added to ``detail``."""
         return self._replace(detail={**self.detail, **detail})
 
     @property
@@ -62,12 +64,12 @@ class StepRecord(NamedTuple):
         return list(self.detail.get("events") or [word_of(self.name)])
 
     def may_await(self, name: str) -> bool:
-        """Whether a receive is for an event, or a deploy may have made it one for that since."""
+        """Whether this receive waits for the event, or may do so because a deploy has added the name."""
         return name in self.events or name not in self.detail.get("words", ())
 
     @property
     def event(self) -> str | None:
-        """The name of the event that a receive has got."""
+        """The name of the event that a receive step has received."""
         has_one = self.kind == Kind.RECEIVE and self.done and self.error is None
         return self.detail.get("event", word_of(self.name)) if has_one else None
 
@@ -76,7 +78,7 @@ class StepRecord(NamedTuple):
 class StepInfo:
     """A step of a job, as it stood when it was read.
 
-    ``result`` is JSON, with tags as in a result's ``args``. ``event``: which one a receive has got.
+    ``result`` is JSON, with type tags as in a result's ``args``. ``event``: the event that a receive got.
     ``until``: the end of a wait.
     """
 
@@ -91,22 +93,22 @@ class StepInfo:
     error: str | None
 
 
-#: Follows the kind of a finished step that 0.3 would misread. Its workers then hand the job back.
+#: Appended to the kind of a finished step that 0.3 would misread, so that its workers hand the job back.
 NEWER = "+"
 
 
 def kind_of(stored: str) -> str:
-    """Return the kind in a mark."""
+    """Return a mark's stored kind without ``NEWER_FORMAT_SUFFIX``."""
     return stored.removesuffix(NEWER)
 
 
 def name_of_class(kind: type) -> str:
-    """Return how a mark names an exception's class. It may move within its package, but not out of it."""
+    """Return how a mark names an exception's class. The name survives a move within the top-level package."""
     return f"{kind.__module__.partition('.')[0]}.{kind.__qualname__}"
 
 
 def causes_of(error: BaseException) -> list[str]:
-    """Return the classes of an error, of those that it was raised from or groups, and their bases."""
+    """Return the class names of an error, its causes and its grouped exceptions, including base classes."""
     names, seen, left = dict[str, None](), set[int](), [error]
     while left and len(seen) < 100:
         if id(each := left.pop()) not in seen:
@@ -118,10 +120,10 @@ def causes_of(error: BaseException) -> list[str]:
 
 
 def without_suffix(name: str) -> str:
-    """Return a step's name for those who may not see payloads: a suffix is often an address or an id."""
+    """Hide a step name's suffix from users who may not see payloads: it is often an address or an id."""
     return name if name == word_of(name) else f"{word_of(name)}:…"
 
 
 def word_of(name: str) -> str:
-    """Return the part of a step's name that ``steps=`` declares, and that names the event of a receive."""
+    """Return a step's name without its suffix. ``steps=`` declares this part, and events are named by it."""
     return name.partition(":")[0]

@@ -1,4 +1,4 @@
-"""What the tally counts together, and how a run time becomes a bucket."""
+"""Defines how the tally groups attempts, and how run times map to histogram buckets."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,23 +14,26 @@ from django_backwave.core.states import AttemptOutcome
 #: The error of an attempt whose lease lapsed.
 ABANDONED = "AttemptAbandoned"
 
-#: The most queues, job names, and errors of one name that get rows. The rest is counted as ``OTHER``.
-MOST_QUEUES, MOST_NAMES, MOST_ERRORS = 200, 500, 100
+#: The most queues, job names, and errors per job name that get their own rows. The rest count as ``OTHER``.
+MOST_QUEUES = 200
+MOST_NAMES = 500
+MOST_ERRORS = 100
 OTHER = "(other)"
 
-#: The outcomes of copies: whether their content is that of the first message.
-SAME, DIFFERENT = "same", "different"
+#: The outcomes for duplicate messages: whether the content equals that of the first message.
+SAME = "same"
+DIFFERENT = "different"
 
-#: The bucket of attempts whose run time nobody knows.
+#: The bucket for attempts with an unknown run time.
 UNTIMED = -1
 
 
 class Span(IntEnum):
     """The time that a row covers. Readers add the FRESH rows to those of the span that they want."""
 
-    COPIES = -3  # for ever, and not of attempts: the messages of a broker queue that were left out
+    COPIES = -3  # not attempts, but the all-time count of a broker queue's skipped duplicate messages
     LOCK = -2  # the row that writers lock; it counts nothing
-    FRESH = -1  # a minute that has not been added to the three below yet
+    FRESH = -1  # a minute that has not been rolled up into the three spans below yet
     EVER = 0
     MINUTE = 1
     HOUR = 60
@@ -41,7 +44,7 @@ KEPT = {Span.MINUTE: 3 * 60, Span.HOUR: 30 * 24 * 60}
 
 
 class Kind(NamedTuple):
-    """Attempts that are counted together. Those of bucket n ran for less than 2 ** n milliseconds."""
+    """Identifies attempts that are counted together. Attempts in bucket n ran for under 2 ** n ms."""
 
     minute: int
     name: str
@@ -51,13 +54,13 @@ class Kind(NamedTuple):
     bucket: int = UNTIMED
 
     def within(self, span: Span) -> "Kind":
-        """Return the kind that includes this one. Hours are kept for long, so they keep less detail."""
+        """Return this key rolled up to a span. Hourly rows are kept for long, so they have less detail."""
         if span is Span.HOUR:
             return self._replace(minute=hour_of(self.minute), queue="", bucket=UNTIMED)
         return self._replace(minute=0) if span is Span.EVER else self
 
 
-#: For each kind: the attempts, the seconds that they ran, and the seconds from due to claimed.
+#: For each key: the number of attempts, the seconds that they ran, and the seconds from due to claimed.
 type Sums = dict[Kind, list[float]]
 
 
@@ -70,7 +73,7 @@ def summed[Key](parts: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[
 
 
 def bounded(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums:
-    """Rename what exceeds the bounds. ``known`` has the names, queues and errors that have rows."""
+    """Fold excess names, queues and errors into ``OTHER``. ``known``: those that already have rows."""
     names, queues = {OTHER}, {OTHER}
     errors: defaultdict[str, set[str]] = defaultdict(lambda: {OTHER})
 
@@ -111,22 +114,22 @@ def minute_of(at: datetime) -> int:
 
 
 def hour_of(minute: int) -> int:
-    """Return the first minute of that hour."""
+    """Return the first minute of the hour that contains this minute."""
     return minute - minute % 60
 
 
 def start_of(minute: int) -> datetime:
-    """Return the instant at which a minute begins."""
+    """Return the timestamp at which a minute begins."""
     return datetime.fromtimestamp(minute * 60, UTC)
 
 
 def upper_bound(bucket: int) -> float:
-    """Return the seconds below which a bucket's run times lie."""
+    """Return the upper bound of a bucket's run times, in seconds."""
     return 2.0**bucket / 1000
 
 
 def percentile(counts: Mapping[int, float], share: float) -> float | None:
-    """Return the upper bound of the bucket in which a share of the attempts is reached."""
+    """Return the upper bound of the bucket that contains the percentile ``share`` (from 0 to 1)."""
     missing = sum(counts.values()) * share
     for bucket in sorted(counts):
         missing -= counts[bucket]

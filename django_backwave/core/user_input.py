@@ -1,4 +1,4 @@
-"""Reads names, numbers and job ids as people type and paste them."""
+"""Parses names, numbers and job ids as people type and paste them."""
 
 import re
 import unicodedata
@@ -14,19 +14,19 @@ SHORT_ID = 8
 
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a"
 
-#: Invisible, but part of the spelling inside a Persian word or an emoji.
+#: Zero-width joiners are invisible, but part of the spelling inside a Persian word or an emoji.
 _JOINERS = "\u200c\u200d"
 
 _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(?![0-9a-f])")
 
-#: Not after a colon: a worker's name in a log line ends like a short id.
+#: Doesn't match after a colon, because a worker's name in a log line ends like a short id.
 _SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID}}}(?![\w:-])")
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
 
 
 class Name(NamedTuple):
-    """A queue or job name that somebody typed. An unknown one has the ``nearest`` known one, if any."""
+    """A queue or job name that a user typed. For an unknown name, it holds the most similar known one."""
 
     text: str
     known: bool
@@ -44,12 +44,12 @@ def read_name(typed: str, known: Collection[str]) -> Name:
 
 
 def exact_name(text: str, known: Collection[str]) -> Name:
-    """Look a name up as it is."""
+    """Look a name up without cleaning it."""
     return Name(text, True) if text in known else Name(text, False, nearest(text, known))
 
 
 def cleaned(typed: str) -> str:
-    """Remove invisible characters, and the spaces and quotes around a text."""
+    """Remove invisible characters, and the spaces and quotes around a string."""
     text = "".join(each for each in typed if each in _JOINERS or unicodedata.category(each) != "Cf")
     return text.strip(_QUOTES + _JOINERS + "".join(filter(str.isspace, set(text))))
 
@@ -57,7 +57,7 @@ def cleaned(typed: str) -> str:
 def nearest(text: str, known: Collection[str]) -> str | None:
     """Return the known name that was probably meant.
 
-    Only for names that a programmer chose. What is spelt like a tenant, a tag or a time zone is another one.
+    Use this only for names that a programmer chose. Similar tenants, tags or time zones are usually distinct.
     """
     # People often leave out the module of a job name.
     spellings = {each.rpartition(".")[2].casefold(): each for each in sorted(known)}
@@ -66,12 +66,12 @@ def nearest(text: str, known: Collection[str]) -> str | None:
 
 
 def queues_in(text: str) -> list[str]:
-    """Return the queues that commas separate in a text, without those that no queue can be named."""
+    """Split a comma-separated list of queues, leaving out parts that are not valid queue names."""
     return [part.strip() for part in text.split(",") if can_name_queue(cleaned(part))]
 
 
 def can_name_queue(text: str) -> bool:
-    """Whether the column of queues can hold a text."""
+    """Whether a string can be stored in the queue column."""
     return 0 < len(text) <= QUEUE_LENGTH and "\0" not in text
 
 
@@ -81,16 +81,16 @@ def is_plain_queue(name: str) -> bool:
 
 
 def without_lists(queues: Iterable[str]) -> list[str]:
-    """Return a worker's queues for people: ``--queue a,b`` also serves "a,b", which only repeats a and b."""
+    """Return a worker's queues for display. ``--queue a,b`` also serves "a,b", which is left out here."""
     names = list(queues)
     parts = {name: set(map(cleaned, queues_in(name))) for name in names}
     return [name for name in names if not (parts[name] and parts[name] <= set(names) - {name})]
 
 
 def like_thousands(text: str) -> str | None:
-    """Return the two plain ways to write a number such as ``3.600``, as advice; None for any other text.
+    """Return advice on writing a number such as ``3.600`` unambiguously; None for any other string.
 
-    In many languages that point separates thousands, and we read it as a decimal point.
+    In many languages the point separates thousands, but BackWave reads it as a decimal point.
     """
     number = text.strip()
     if not _THOUSANDS.fullmatch(number):
@@ -109,6 +109,6 @@ def misread_warning(text: str, unit: str) -> str | None:
 
 
 def ids_in(pasted: str) -> tuple[set[UUID], set[str]]:
-    """Return the full job ids in a text, and the short ones."""
+    """Return the full job ids and the short job ids that a pasted string contains."""
     text = cleaned(pasted).lower()
     return set(map(UUID, _ID.findall(text))), set(_SHORT_ID.findall(_ID.sub(" ", text)))

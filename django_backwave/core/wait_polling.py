@@ -1,28 +1,31 @@
-"""How a wait for a job spends its time: quick looks first, slower ones later, and when to listen instead.
+"""Schedules the polls of a caller that waits for a job, and decides when to listen for notifications.
 
-A wait that listens still polls every few seconds, because a notification may be lost.
+Polls are frequent at first, and then slow down. A caller that listens still polls every few seconds, because
+a notification may be lost.
 """
 
 import math
 
-#: Seconds until the second look and, as they double, between two looks at most.
-FIRST, LONGEST = 0.005, 1.0
+#: The first interval between polls. It doubles up to the maximum.
+FIRST = 0.005
+LONGEST = 1.0
 
-#: Seconds of looking after which it is worth a connection to listen.
+#: After polling for this long, the caller opens a connection to listen for notifications.
 LISTEN_AFTER = 0.1
 
-#: Seconds between two polls of a wait that listens.
+#: The interval between polls while the caller listens.
 LISTENING = 5.0
 
-#: Seconds until the second try to listen and, as they double, between two tries at most.
-RETRY_FIRST, RETRY_LONGEST = 1.0, 30.0
+#: The first interval between tries to start listening. It doubles up to the maximum.
+RETRY_FIRST = 1.0
+RETRY_LONGEST = 30.0
 
 
 class Pacing:
-    """One wait. All instants are seconds on the waiting process's own clock."""
+    """The poll schedule of one wait. All times are seconds on the waiting process's own clock."""
 
     def __init__(self, began: float, timeout: float | None, *, may_listen: bool) -> None:
-        """Begin; ``timeout``: seconds, None forever. ``may_listen``: whether there is something to hear."""
+        """``timeout``: in seconds, or None for no limit. ``may_listen``: notifications are available."""
         self._end = math.inf if timeout is None else began + timeout
         self._listen_at = began + LISTEN_AFTER if may_listen else math.inf
         self._retry, self._pause = RETRY_FIRST, FIRST
@@ -32,16 +35,16 @@ class Pacing:
         return now >= self._end
 
     def tries_to_listen(self, now: float) -> bool:
-        """Whether to try to listen now; asking counts as a try."""
+        """Whether to try to start listening now. A True result counts as a try, and schedules the next."""
         if now < self._listen_at:
             return False
         self._listen_at, self._retry = now + self._retry, min(2 * self._retry, RETRY_LONGEST)
         return True
 
     def pause(self, now: float, *, listening: bool, chance: float) -> float:
-        """Return for how many seconds to pause until the next look.
+        """Return how many seconds to pause until the next poll.
 
-        ``chance``, in [0, 1), shortens the pause by up to half, so that waits don't poll in step.
+        ``chance``, a random number in [0, 1), shortens the pause by up to half, to spread out callers' polls.
         """
         longest = LISTENING if listening else self._pause
         if not listening:

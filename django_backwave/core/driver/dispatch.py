@@ -1,15 +1,15 @@
-"""Which queue to claim from next: those with due jobs, in turn, so that none starves."""
+"""Chooses the queue to claim from next. Queues with due jobs take turns, so that none starves."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
-#: No queue's name has this character.
+#: Marks a name in the rotation as the lanes of a queue. No queue's name contains this character.
 _LANES = "\0"
 
 
 def lanes_of(queue: str) -> str:
-    """Return the name under which a queue's lanes take turns with the queues."""
+    """Return the name that represents a queue's lanes in the rotation."""
     return _LANES + queue
 
 
@@ -19,14 +19,14 @@ def is_lanes(name: str) -> bool:
 
 
 def queue_of(name: str) -> str:
-    """Return the queue behind a name."""
+    """Return the queue that a name in the rotation refers to."""
     return name.removeprefix(_LANES)
 
 
 class Rotation:
-    """The queues believed to have due jobs, each served in its turn.
+    """A round-robin of the queues that are believed to have due jobs.
 
-    This is only a hint: an empty claim corrects it, and a scan finds what it missed.
+    The rotation is only a hint: an empty claim removes a queue, and a scan adds any that are missing.
     """
 
     def __init__(self, order: Sequence[str] = ()) -> None:
@@ -39,12 +39,12 @@ class Rotation:
         return bool(self._turns)
 
     def add(self, names: Iterable[str]) -> None:
-        """Add queues at the end of the round; those already in it keep their turn."""
+        """Add queues at the end of the rotation. A queue that is already there keeps its position."""
         for name in names:
             self._turns.setdefault(name)
 
     def add_first(self, names: Sequence[str]) -> None:
-        """Add new queues at the front of the round: they have already waited for a scan."""
+        """Add new queues at the front of the rotation, because they have already waited for a scan."""
         for name in reversed([name for name in names if name not in self._turns]):
             self._turns[name] = None
             self._turns.move_to_end(name, last=False)
@@ -60,28 +60,28 @@ class Rotation:
         return is_lanes(next(self._in_order(), ""))
 
     def next(self) -> str:
-        """Return the queue whose turn it is, and put it at the end of the round."""
+        """Return the queue whose turn it is, and move that queue to the end of the rotation."""
         name = next(self._in_order())
         self._turns.move_to_end(name)
         return name
 
     def others(self, count: int) -> tuple[str, ...]:
-        """Return up to ``count`` queues that follow the one from ``next()``, stopping at the first lanes."""
+        """Return up to ``count`` queues that follow the one from ``next()``, stopping at any lanes entry."""
         last = next(reversed(self._turns))
         names = (name for name in self._in_order() if name != last)
         return tuple(islice(takewhile(lambda name: not is_lanes(name), names), count))
 
     def served(self, names: Iterable[str]) -> None:
-        """Put queues at the end of the round: they had their turn in another queue's claim."""
+        """Move queues to the end of the rotation, because they had their turn in another queue's claim."""
         for name in names:
             if name in self._turns:
                 self._turns.move_to_end(name)
 
     def resume(self, name: str) -> None:
-        """Put a queue back at the front: its claim had to skip jobs for want of a free slot."""
+        """Move a queue back to the front, because its claim skipped jobs that found no free slot."""
         if name in self._turns:
             self._turns.move_to_end(name, last=False)
 
     def drop(self, name: str) -> None:
-        """Forget a queue: it gave fewer jobs than were asked for."""
+        """Remove a queue from the rotation, because it returned fewer jobs than the claim asked for."""
         self._turns.pop(name, None)

@@ -1,4 +1,4 @@
-"""The attempts that a worker holds, with the ends of their leases and timeouts."""
+"""Tracks the attempts that a worker holds, and when their leases and timeouts end."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,25 +23,27 @@ class Held:
     lease_ends: float
     claimed_at: float
     report: Report | None = None
-    write_at: float = 0.0  # when the report is to be written at the latest
-    lost: bool = False  # the lease is lost or given up, so the heartbeat leaves it out
+    write_at: float = 0.0  # the deadline for writing the report
+    lost: bool = False  # the lease is lost or given up, so the heartbeat no longer renews it
     stopped_for_lease: bool = False
     timeout: float = 0.0
     began_at: float = 0.0
-    alarm_at: float = NEVER  # the end of its timeout, and after that the end of TIMEOUT_GRACE
+    alarm_at: float = NEVER  # first the end of the timeout, and then the end of TIMEOUT_GRACE
     stopped_for_time_out: bool = False
-    failed_alone_at: float = NEVER  # when its report first failed in a settle of its own
-    blamed_at: float = NEVER  # when it first failed again although another report had been written since
-    suspect: bool = False  # its report has kept failing alone for the length of its lease
+    failed_alone_at: float = NEVER  # when a settle with only this report first failed
+    blamed_at: float = NEVER  # when the report first failed again after another report had been written
+    suspect: bool = False  # the report has kept failing alone for the length of the lease
 
 
 class Holding:
-    """The attempts that a worker holds; each is in one of three stages.
+    """The attempts that a worker holds. Each is in one of three stages.
 
-    ``running``: its handler's code may run, or it waits for a slot. ``buffered``: its report waits to be
-    written. ``settling``: its report is being written. Beside these, ``trailing`` are attempts whose outcome
-    is decided while their code still runs, and ``overdue`` those among them that did not stop at their
-    timeout.
+    - ``running``: the handler's code may be running, or the attempt waits for a slot.
+    - ``buffered``: the report waits to be written.
+    - ``settling``: the report is being written.
+
+    In addition, ``trailing`` has the attempts whose outcome is decided while their code still runs.
+    ``overdue`` has the trailing attempts that did not stop at their timeout.
     """
 
     def __init__(self, stack_of: Callable[[AttemptKey], str] | None = None) -> None:
@@ -51,7 +53,7 @@ class Holding:
         self.settling: dict[AttemptKey, Held] = {}
         self.trailing: dict[AttemptKey, Claimed] = {}
         self.overdue: set[AttemptKey] = set()
-        self._timed: dict[AttemptKey, Held] = {}  # those of ``running`` that have an alarm
+        self._timed: dict[AttemptKey, Held] = {}  # the running attempts that have a timeout alarm
         self._none_lapses_before = NEVER
 
     def __iter__(self) -> Iterator[Held]:
@@ -62,11 +64,11 @@ class Holding:
         return key in self.running or key in self.buffered or key in self.settling or key in self.trailing
 
     def get(self, key: AttemptKey) -> Held | None:
-        """Return what is held under a key."""
+        """Return the attempt with this key, in whichever stage it is."""
         return self.running.get(key) or self.buffered.get(key) or self.settling.get(key)
 
     def keys(self) -> list[AttemptKey]:
-        """Return the keys of all that is held."""
+        """Return the keys of the attempts in all three stages."""
         return [*self.running, *self.buffered, *self.settling]
 
     @property
@@ -76,17 +78,17 @@ class Holding:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is held and no code runs but that of overdue handlers."""
+        """Whether no attempt is held, and only overdue handlers still run."""
         return not (self.running or self.buffered or self.settling or len(self.trailing) > len(self.overdue))
 
     def code_running(self) -> list[Claimed]:
         """Return the jobs whose code may still run."""
         return [*(held.job for held in self.running.values()), *self.trailing.values()]
 
-    # From one stage to the next.
+    # Moving attempts from one stage to the next.
 
     def add(self, held: Held) -> None:
-        """Begin to hold an attempt."""
+        """Add a newly claimed attempt to ``running``."""
         self.running[held.key] = held
         self._none_lapses_before = min(self._none_lapses_before, held.lease_ends)
 
@@ -96,7 +98,7 @@ class Holding:
         return self.running.pop(key)
 
     def ended(self, held: Held, report: Report, write_at: float) -> None:
-        """Put the report of an attempt that ran into the buffer."""
+        """Move an attempt from ``running`` to ``buffered``, with its report."""
         held.report, held.write_at = report, write_at
         self.buffered[held.key] = self.drop(held.key)
 
@@ -128,7 +130,7 @@ class Holding:
     def lapsed(self, now: float) -> list[Command]:
         """Ask handlers to stop once their lease is over by the worker's clock, even in an outage (G10)."""
         if now < self._none_lapses_before:
-            return []  # the usual case, kept cheap: a busy worker makes thousands of steps a second
+            return []  # the usual case, kept cheap: a busy worker makes thousands of steps per second
         over = [
             held for held in self.running.values() if held.lease_ends <= now and self._counts_on_lease(held)
         ]
@@ -139,7 +141,7 @@ class Holding:
         return [StopHandler(held.key, StopReason.LEASE_LOST) for held in over]
 
     def next_lapse(self) -> float:
-        """Return when to call ``lapsed()`` next: it has no handler to stop before then."""
+        """Return the earliest time at which ``stop_lapsed_handlers()`` may have a handler to stop."""
         return self._none_lapses_before if self.running else NEVER
 
     @staticmethod
@@ -160,15 +162,15 @@ class Holding:
             held.timeout, held.began_at, held.alarm_at = timeout, began_at, ends_at
 
     def recount(self, key: AttemptKey, failures: int, max_attempts: int) -> None:
-        """Note from how many failures the report of an overdue handler has to count."""
+        """Update the failure counts that the report of an overdue handler would be based on."""
         if (held := self.running.get(key)) is not None:
             held.job = held.job._replace(failures=failures, max_attempts=max_attempts)
 
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
         """Ask handlers to stop at their timeout; report those still running after ``TIMEOUT_GRACE``.
 
-        ``stopping``: the shutdown has asked all handlers to stop. That is no failure, so no further handler
-        times out (G11).
+        ``stopping``: the shutdown has asked all handlers to stop. A shutdown is not a failure, so no further
+        handler times out (G11).
         """
         commands: list[Command] = []
         due = [held for held in self._alarmed(stopping=stopping) if held.alarm_at <= now]
@@ -182,7 +184,7 @@ class Holding:
         return commands
 
     def next_alarm(self, *, stopping: bool) -> float:
-        """Return when there is something to do about a timeout."""
+        """Return when ``enforce_timeouts()`` next has something to do."""
         return min((held.alarm_at for held in self._alarmed(stopping=stopping)), default=NEVER)
 
     def _alarmed(self, *, stopping: bool) -> Iterator[Held]:

@@ -8,19 +8,17 @@ from django_backwave.core.work import AttemptKey
 
 
 class Timing(NamedTuple):
-    """When a chore is due: about ``every`` so many seconds, or after ``again`` seconds if work was left.
+    """When a maintenance task is due, in seconds."""
 
-    It is first due within ``first`` seconds of the worker's start.
-    """
-
-    every: float
-    again: float
-    first: float
+    every: float  # the approximate interval between runs
+    again: float  # the interval after a run that left work undone
+    first: float  # the first run is within this time of the worker's start
 
 
-SWEEP, PRUNE = Chore("Sweep"), Chore("Prune")
+SWEEP = Chore("Sweep")
+PRUNE = Chore("Prune")
 
-#: Every worker does these. ``worker/maintenance.py`` has the work of each.
+#: Every worker runs these tasks. ``worker/maintenance.py`` implements them.
 CHORES = {
     SWEEP: Timing(every=4.0, again=0.0, first=0.0),
     PRUNE: Timing(every=300.0, again=1.0, first=60.0),
@@ -31,32 +29,34 @@ LOCKED_RETRY = 0.25
 
 
 class Upkeep:
-    """Times the worker's chores and ``ReleaseUnknown``. At most one of each is under way."""
+    """Schedules maintenance tasks and ``ReleaseUnknown``. At most one of each is in progress."""
 
     def __init__(self, now: float, random: Callable[[], float]) -> None:
         """``random`` draws a number in [0, 1)."""
         self._random = random
         self._under_way: set[Chore] = set()
-        self._due = {chore: now + its.first * random() if its.first else now for chore, its in CHORES.items()}
+        self._due = {
+            task: now + timing.first * random() if timing.first else now for task, timing in CHORES.items()
+        }
         self.releasing = False
         self._doubt_until = now
         self._release_wanted = False
         self._release_at = now
 
     def chores(self, now: float) -> list[Chore]:
-        """Start the chores that are due, and return them."""
-        due = [chore for chore, at in self._due.items() if now >= at and chore not in self._under_way]
-        for chore in due:
-            self._due[chore] = now + CHORES[chore].every * (0.75 + 0.5 * self._random())
-            self._under_way.add(chore)
+        """Mark the tasks that are due as in progress, and return them."""
+        due = [task for task, at in self._due.items() if now >= at and task not in self._under_way]
+        for task in due:
+            self._due[task] = now + CHORES[task].every * (0.75 + 0.5 * self._random())
+            self._under_way.add(task)
         return due
 
     def chores_at(self) -> list[float]:
-        """Return when the next ones are due."""
-        return [at for chore, at in self._due.items() if chore not in self._under_way]
+        """Return the due time of each task that is not in progress."""
+        return [at for task, at in self._due.items() if task not in self._under_way]
 
     def done(self, now: float, command: Chore | ReleaseUnknown, *, more: bool) -> None:
-        """Record an answer. ``more``: the slice was full, or rows were locked."""
+        """Record that a command has finished. ``more``: its batch was full, or rows were locked."""
         if isinstance(command, Chore):
             self._under_way.discard(command)
             if more:
@@ -67,7 +67,7 @@ class Upkeep:
                 self._release_wanted, self._release_at = True, now + LOCKED_RETRY
 
     def failed(self, command: Chore | ReleaseUnknown) -> None:
-        """Record a failure. A chore waits for its next time, and a release is tried again."""
+        """Record a failed command. A task waits for its next due time, and a release is retried."""
         if isinstance(command, Chore):
             self._under_way.discard(command)
         else:
@@ -76,7 +76,7 @@ class Upkeep:
     # Handing back the jobs of a claim whose reply was lost. This must not overlap another claim.
 
     def doubt(self, until: float) -> None:
-        """Record a claim that got no answer, and may commit up to ``until``. Ask for a release at once."""
+        """Record a claim that got no answer and may commit up to ``until``, and request a release."""
         self._doubt_until = until
         self._release_wanted = True
 
@@ -90,7 +90,7 @@ class Upkeep:
 
     @property
     def release_pending(self) -> bool:
-        """Whether a release is wanted or under way."""
+        """Whether a release is requested or in progress."""
         return self._release_wanted or self.releasing
 
     def release(self, now: float, known: Collection[AttemptKey]) -> list[Command]:
@@ -102,6 +102,6 @@ class Upkeep:
         return [ReleaseUnknown(frozenset(known))]
 
     def release_at(self, now: float) -> list[float]:
-        """Return when the next release is due."""
+        """Return when the next release is due, as a list that is empty if none is waiting."""
         due = self._release_wanted and not self.releasing
         return [max(now, self._release_at)] if due else []

@@ -1,8 +1,8 @@
 """A worker's copy of the pauses, and how far its claims have searched past paused names.
 
-No index finds the first due job of any other name, so each claim searches a bounded number of jobs, and the
-next continues from there. These positions are only hints, because a job may appear before them. They are
-dropped when the paused names change, when jobs are handed back, and a while after a search has ended.
+No index finds the first due job whose name is not paused. So each claim searches a bounded number of jobs,
+and the next continues from there. These positions are only hints, because a job may appear before them. They
+are dropped when the paused names change, when jobs are handed back, and a while after a search has ended.
 
 Names that the worker is unable to run count as paused, for this worker alone.
 """
@@ -13,11 +13,12 @@ from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, Unable
 from django_backwave.core.work import AttemptKey, Claimed
 
-#: While names are paused, a queue is searched from its head again after ``LOOK_SHARE`` times as long as the
-#: last search took, within the bounds ``LOOK_AGAIN`` and ``LOOK_CAP``, in seconds. Otherwise the worker would
-#: spend most of its time stepping over a flood of paused jobs.
-LOOK_AGAIN, LOOK_CAP = 30.0, 300.0
+#: While names are paused, a queue's search restarts at the head after ``RESTART_FACTOR`` times the duration
+#: of the last search, within the two bounds. Otherwise the worker would spend most of its time skipping a
+#: large backlog of paused jobs.
 LOOK_SHARE = 10
+LOOK_AGAIN = 30.0
+LOOK_CAP = 300.0
 
 
 class Pauses:
@@ -28,13 +29,13 @@ class Pauses:
         self.queues: frozenset[str] = frozenset()
         self._paused: frozenset[str] = frozenset()
         self._unable: frozenset[str] = frozenset()
-        self._names: tuple[str, ...] = ()  # of both kinds
+        self._names: tuple[str, ...] = ()  # the paused names and the names that this worker can't run
         self._positions: dict[str, tuple[QueuePosition, ...]] = {}
         self._began_at: dict[str, float] = {}  # when each queue's search began at its head
-        self._again_at: dict[str, float] = {}  # when it is to begin there again
+        self._again_at: dict[str, float] = {}  # when each queue's search restarts at its head
 
     def learn(self, event: Paused | Unable) -> bool:
-        """Store what claims are to skip, and return whether that has changed."""
+        """Store the queues and names that claims must skip, and return whether they have changed."""
         before = self.known, self.queues, self._names
         if isinstance(event, Paused):
             self.known, self.queues, self._paused = True, event.queues, event.names
@@ -52,7 +53,7 @@ class Pauses:
         self._again_at.clear()
 
     def covered(self, jobs: Iterable[Claimed]) -> list[AttemptKey]:
-        """Return the keys of those jobs that are of a queue or a name that is paused."""
+        """Return the attempt keys of the jobs whose queue or name is paused."""
         if not (self.queues or self._names):
             return []
         return [job.key for job in jobs if job.queue in self.queues or job.name in self._names]

@@ -1,8 +1,8 @@
-"""How many jobs to prefetch, which is to claim before a slot is free: as many as will start very soon.
+"""Estimates how many jobs to prefetch (claim before a slot is free): as many as will start very soon.
 
 A prefetched job need not wait for a claim's round trip, which is most of the time of a short job. But no
-other worker can run it meanwhile. So the number follows the worker's recent run times, falling quickly and
-rising slowly, and a job that has waited too long anyway is handed back.
+other worker can run the job meanwhile. So the estimate follows the worker's recent run times, falling quickly
+and rising slowly, and a job that has waited too long anyway is handed back.
 """
 
 #: Seconds within which a worker should have started the jobs that it prefetches.
@@ -14,12 +14,15 @@ MOST = 490
 #: Seconds after which prefetched jobs that have not started are handed back.
 HAND_BACK_AFTER = 0.25
 
-#: The weight of a new run time in the moving average: if it is above the average, and if it is not.
-SLOWER, QUICKER = 0.3, 0.1
+#: The weight in the moving average of a run time that is above the average, and of one that is not.
+SLOWER = 0.3
+QUICKER = 0.1
 
-#: The average misses the slots that long jobs still hold, so only a share of the slots is counted. That share
-#: is multiplied by ``DOUBT`` after a wrong guess, down to ``LEAST``, and by ``TRUST`` after each run.
-DOUBT, LEAST, TRUST = 0.5, 1 / 64, 1.01
+#: The average doesn't reflect long jobs that are still running, so only a share of the slots is counted.
+#: That share shrinks after an overestimate, down to ``MIN_SHARE``, and grows after each run.
+DOUBT = 0.5
+LEAST = 1 / 64
+TRUST = 1.01
 
 
 class Prefetch:
@@ -28,8 +31,8 @@ class Prefetch:
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
         self._mean: float | None = None
-        self._share = 1.0  # of the slots: those that no long job seems to hold
-        self._cold = concurrency  # counts down each slot's first run, which also imports and connects
+        self._share = 1.0  # the share of the slots that no long job seems to hold
+        self._cold = concurrency  # each slot's first run is slower, because it also imports and connects
 
     def ran(self, seconds: float) -> None:
         """Record how long an attempt has held its slot."""
@@ -46,7 +49,7 @@ class Prefetch:
         self._share = max(LEAST, self._share * DOUBT)
 
     def lasts(self, jobs: int) -> float:
-        """Return for about how many seconds so many prefetched jobs keep the slots busy."""
+        """Return roughly how many seconds this many prefetched jobs will keep the slots busy."""
         return jobs * (self._mean or 0.0) / self._concurrency
 
     @property

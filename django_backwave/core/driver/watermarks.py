@@ -1,17 +1,18 @@
-"""Where the last claim of each queue stopped: a hint that lets the next one skip the jobs that are gone.
+"""Remembers where each queue's last claim stopped, so that the next claim can skip already claimed jobs.
 
 While an old snapshot is open, PostgreSQL keeps the index entries of claimed jobs, and every claim from the
-front of the queue would read them. A hint can hide a job that appears before it, so it is dropped when a
-claim comes back short, when jobs are handed back, and after a second, or longer if claims are slow. A
-notification leaves it alone, because a new job is due after the waiting ones.
+front of the queue would read them. The position is only a hint, and can hide a job that appears before it.
+So the hint is dropped when a claim returns too few jobs, when jobs are handed back, and after a second, or
+longer if claims are slow. A notification keeps the hint, because a new job is due after the waiting ones.
 """
 
 from django_backwave.core.protocol import ClaimAnswered, QueuePosition
 
-#: A queue is claimed from its head again after ``SHARE`` times as long as the last such claim took, but
-#: within these bounds, in seconds.
-FROM_THE_HEAD_EVERY, FROM_THE_HEAD_CAP = 1.0, 15.0
+#: A hint lasts ``HINT_LIFETIME_FACTOR`` times as long as the last claim from the queue's head took, within
+#: the two bounds.
 SHARE = 30
+FROM_THE_HEAD_EVERY = 1.0
+FROM_THE_HEAD_CAP = 15.0
 
 
 class Watermarks:
@@ -41,7 +42,7 @@ class Watermarks:
         positions |= {number: QueuePosition(number, job.due_at, job.job_id) for number, job in last.items()}
 
     def drop(self, queue: str | None = None) -> None:
-        """Begin at a queue's head again; at every queue's, if none is given."""
+        """Drop the hint of one queue, or of all queues, so that the next claim starts at the head."""
         if queue is None:
             self._positions.clear()
             self._until.clear()
