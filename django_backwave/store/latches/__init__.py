@@ -1,17 +1,20 @@
-"""Jobs that come after others (G14).
+"""Makes jobs wait for other jobs (G14).
 
 A latch is a row for one parent and one child, and the child waits while any of its latches is shut. The
 parent's flag ``Job.latching`` is BLOCKING while children wait for it, and MUST_UNBLOCK from its end until
-their latches are open. A latch is fresh until its parent's flag is known to be set.
+their latches are open. A latch is *fresh* until its parent's flag is known to be set.
 
-``shut`` is the callers' side: enqueue, requeue and run now. ``unblock`` opens latches in the transaction of
-a parent's outcome, and ``sweep`` does what could not be done then. ``rows`` has the queries that they share,
-and ``pins`` keeps the pruner from deleting the parents of an uncommitted child. ``stranded`` frees the
-children that a database with several writers has left waiting. ``elsewhere`` finds a parent in another shard,
-and ``descendants`` the jobs that must come back when a parent is requeued. ``order`` has the latches
-between two generations of a key, which make no parents.
+- ``add.py`` writes latches for an enqueue, a requeue and "run now".
+- ``unblock.py`` opens latches in the transaction that writes a parent's outcome.
+- ``sweep.py`` opens the latches that could not be opened in that transaction.
+- ``queries.py`` has the queries that these modules share.
+- ``pin_parents.py`` keeps the pruner from deleting the parents of an uncommitted child.
+- ``stranded.py`` frees the children that a database with several writers has left waiting.
+- ``find_shard.py`` finds a parent in another shard.
+- ``descendants.py`` finds the cancelled jobs that must be requeued along with their parent.
+- ``generation_order.py`` has the latches that only order two generations of a key.
 
-Lock order: keys, parents, children, latches. Workers skip whatever is locked, and no enqueue or requeue locks
-a running parent, because its worker must renew it. Whoever opens a latch for a failure holds the parent's
-lock, so that the parent's requeue finds all such latches.
+Lock order: keys, parents, children, latches. Workers skip whatever is locked. No enqueue or requeue locks a
+running parent, because its worker must renew the lease. A transaction that opens a latch for a parent's
+failure holds the parent's lock, so that a requeue of the parent finds all such latches.
 """

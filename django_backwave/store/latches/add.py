@@ -1,4 +1,4 @@
-"""The callers' side of latches: an enqueue and a requeue shut them, and "run now" opens them."""
+"""Writes latches on behalf of callers: an enqueue and a requeue shut them, and "run now" opens them."""
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -39,10 +39,10 @@ from django_backwave.store.database.locking import (
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import find_shard, pin_parents, queries
 
-#: The id of the key of each job that has one.
+#: Maps the id of each job that has a key to the id of the key's row.
 type KeyIds = dict[UUID, UUID]
 
-#: Up to this many latches are written along with their parents' flags. More go quicker as arrays.
+#: Up to this many latches are inserted together with their parents' flags. More are faster as arrays.
 FEW = 8
 
 
@@ -50,8 +50,8 @@ def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
     A parent that can't be locked now gets fresh latches, and a worker's sweep sets its ``latching`` later.
-    Raises InvalidJob for a parent that does not exist, unless it is in ``ended_parents``, and Moved as
-    ``_lock`` does. The caller must roll back then.
+    Raises InvalidJob for a parent that does not exist, unless it is in ``ended_parents``. Raises Moved in the
+    same case as ``_lock_in_states``. After either exception the caller must roll back.
     """
     first, child_ids = children[0], [child.id for child in children]
     ended = dict(first.ended_parents)
@@ -79,7 +79,7 @@ def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
 def _latch_to_any(
     first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], locked: Collection[UUID], using: str
 ) -> bool:
-    """Do what ``for_new`` does where some parents run, have ended, or are locked by somebody else."""
+    """Finish ``latch_new_jobs`` if some parents are running, have ended, or are locked by others."""
     _flag(locked, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
@@ -92,13 +92,13 @@ def _latch_to_any(
     engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
     pin_parents.pin(given.keys() - locked, using=using)
     failpoint("enqueue: latches written")
-    # A parent that has succeeded since it was read may have met the pruner before it was pinned.
+    # A parent that has succeeded since it was read may have been locked by the pruner before it was pinned.
     fresh = {id for id, _, is_fresh in parents if is_fresh}
     later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
     missed = {id for id, state in later.items() if state == SUCCEEDED}
     ended = {id: state for id, state in (states | later).items() if state in TERMINAL}
     pin_parents.wait_for_pruner(ended, using=using)
-    # This raises for one that has been pruned just now.
+    # Read the ended parents again, which raises InvalidJob if one has just been pruned.
     _read_parents(first.name, [parent for parent in first.after if parent.id in ended], using)
     for some, batch in product(batched(missed, queries.BATCH), batched(child_ids, queries.BATCH)):
         change(queries.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
@@ -106,8 +106,9 @@ def _latch_to_any(
 
 
 def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dict[UUID, int], KeyIds]:
-    """Return each parent's state in the order given, which the ids of the latches then keep, and its key."""
-    # A delivery has the id of its job, but succeeds before that runs. So only a delivery may wait for one.
+    """Return the parents' states and key ids. The states keep the given order, and so will the latch ids."""
+    # An outbox delivery has the id of the job that it delivers, but succeeds before that job runs. So only
+    # another delivery may wait for a delivery.
     states, key_ids = _read([parent.id for parent in parents], using, deliveries=name == DELIVER)
     states |= _remembered([parent for parent in parents if parent.id not in states], name, using)
     for parent in parents:
@@ -136,7 +137,7 @@ def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
 
 
 def _remembered(gone: Sequence[Parent], child: str, using: str) -> dict[UUID, int]:
-    """Return how pruned jobs have ended, as far as their keys or operations know."""
+    """Return how pruned jobs ended, as far as their key rows or operation rows record that."""
     states: dict[UUID, int] = {}
     for batch in batched(gone, queries.BATCH):
         key_ids = [Key.id_of(queue, key) for _, queue, key in batch if queue and key]
@@ -155,35 +156,36 @@ def _flag(ids: Collection[UUID], using: str) -> None:
 
 @compiled.once
 def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
-    """Set ``latching`` of locked jobs to BLOCKING, and insert some latches along with that."""
+    """Set ``latching`` of locked jobs to BLOCKING, and insert ``latches`` in the same round trip."""
     flag = updating(queries.jobs(ids, using).filter(latching=None), latching=BLOCKING)
     return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
 
 
 def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
-    """Lock parents whose failure is to open a latch, so that their requeue waits and then sees that latch.
+    """Lock failed parents that are about to open a latch, and return their states.
 
-    Return their states. One that somebody else has locked counts as READY, because that may be a requeue.
+    The lock makes a requeue of the parent wait, so that the requeue sees the opened latch. A parent that
+    another transaction has locked counts as READY, because that transaction may be a requeue.
     """
-    mine = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
-    return dict.fromkeys(queries.states(set(ids) - mine.keys(), using), READY) | mine
+    locked = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
+    return dict.fromkeys(queries.states(set(ids) - locked.keys(), using), READY) | locked
 
 
 def _lock_free_parents(
     ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
-    """Lock the jobs in these states that nobody holds, each after its key, and return their states.
+    """Lock the unlocked jobs that are in one of the states ``among``, keys first, and return their states.
 
-    With the job alone, the caller's next enqueue or cancel of it would wait for the key, while whoever holds
-    the key waits for the job. A job whose key the caller has not locked is left alone.
+    A job is skipped unless its key can be locked too. Otherwise the caller's next enqueue or cancel of that
+    job could deadlock: the caller would wait for the key, while the key's holder waits for the job.
     """
-    mine: dict[UUID, int] = {}
+    locked: dict[UUID, int] = {}
     for batch in batched(sorted(ids), queries.BATCH):
         allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
         free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
-        mine |= _lock(wanted, among, skip_locked, using, savepoint=savepoint)
-    return mine
+        locked |= _lock(wanted, among, skip_locked, using, savepoint=savepoint)
+    return locked
 
 
 @compiled.once
@@ -196,9 +198,9 @@ def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
 def _lock(
     ids: Collection[UUID], among: Collection[int], how: queries.Locking, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
-    """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other.
+    """Lock the jobs that are in one of the states ``among``, and return their states. Lock no other job.
 
-    For that PostgreSQL needs a ``savepoint``. Without one this raises Moved if it has locked another.
+    PostgreSQL needs a ``savepoint`` to release the lock on another job. Without one, this raises Moved.
     """
     if ids and not is_postgres(using):
         return dict(queries.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
@@ -213,7 +215,7 @@ def _lock(
 
 
 def change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
-    """Open or shut latches, by their ids: MySQL would wait for other rows on its way."""
+    """Open or shut latches. Update by primary key, because MySQL would wait for other rows that it scans."""
     for batch in batched(latches.values_list("pk", flat=True), queries.BATCH):
         Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
 
@@ -240,9 +242,9 @@ def parents_of(job_id: UUID, *, using: str) -> set[UUID]:
 def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
     """Make jobs that were just requeued, and are locked, wait again for parents that have not succeeded."""
     latches = Latch.objects.using(using)
-    theirs = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
+    candidates = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
     changes, held = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
-    found = theirs.values_list("pk", "child_id", "parent_id", "if_failed", queries.column_of("parent_id"))
+    found = candidates.values_list("pk", "child_id", "parent_id", "if_failed", queries.column_of("parent_id"))
     failed = {
         parent for *_, parent, if_failed, state in found if state in REQUEUEABLE and opens(if_failed, state)
     }
@@ -258,7 +260,7 @@ def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
             held.add(child)
     for (ended_as, if_failed), pks in changes.items():
         for batch in batched(pks, queries.BATCH):
-            # Fresh, because the parent may end before this commits, and see no child that waits.
+            # A shut latch is fresh, because the parent may end before this commits and see no waiting child.
             latches.filter(pk__in=batch).update(
                 ended_as=ended_as, if_failed=if_failed, fresh=ended_as is None or None
             )
@@ -266,7 +268,7 @@ def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
 
 
 def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the children that have not started, and whose latch a failure of one of these jobs opened."""
+    """Return the pending children whose latch was opened by the failure of one of these parents."""
     latches = _opened_by_failure(parent_ids, using).alias(state=queries.column_of("child_id"))
     return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
 
@@ -274,10 +276,10 @@ def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
 def call_back(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, using: str) -> None:
     """Make children wait again for parents that were just requeued, and are locked.
 
-    A child that a claim gets first has started, and goes on.
+    A child that a worker claims first has already started, and keeps running.
     """
-    mine = _lock(child_ids, PENDING, waiting, using)
-    latches = _opened_by_failure(parent_ids, using).filter(child_id__in=mine)
+    locked = _lock(child_ids, PENDING, waiting, using)
+    latches = _opened_by_failure(parent_ids, using).filter(child_id__in=locked)
     pairs = list(latches.values_list("parent_id", "child_id"))
     change(latches, using, ended_as=None)
     _flag({parent for parent, _ in pairs}, using)
@@ -289,19 +291,19 @@ def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Lat
 
 
 def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
-    """Let the discard of locked jobs also cancel the children that were requeued to wait for them.
+    """Change HOLD latches to WAIT, so that discarding these locked parents cancels the requeued children.
 
-    A latch that somebody has locked belongs to a child that is being requeued, which may go on waiting.
+    A locked latch is skipped: it belongs to a child that is being requeued, and that child may keep waiting.
     """
     held = queries.shut(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
     for batch in batched(held.values_list("pk", flat=True), queries.BATCH):
-        mine = list(skip_locked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
-        Latch.objects.using(using).filter(pk__in=mine).update(if_failed=IfFailed.WAIT)
+        locked = list(skip_locked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
+        Latch.objects.using(using).filter(pk__in=locked).update(if_failed=IfFailed.WAIT)
 
 
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let locked jobs run without waiting for their parents. A replacement still runs last of its key."""
-    theirs = queries.shut(using).filter(child_id__in=job_ids)
-    change(theirs.exclude(queries.only_orders()), using, ended_as=BY_HAND)
-    free = set(job_ids) - set(theirs.values_list("child_id", flat=True))
+    """Let locked jobs run without their parents. A replacement still waits for older generations."""
+    shut = queries.shut(using).filter(child_id__in=job_ids)
+    change(shut.exclude(queries.only_orders()), using, ended_as=BY_HAND)
+    free = set(job_ids) - set(shut.values_list("child_id", flat=True))
     queries.jobs(free, using).filter(queries.AFTER_OTHERS).update(state=READY)

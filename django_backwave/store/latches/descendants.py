@@ -1,4 +1,4 @@
-"""Finds the jobs that were cancelled only because of a job before them."""
+"""Finds the jobs that were cancelled only because of how a parent ended."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -18,33 +18,34 @@ CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
 
 
 def cancelled(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the children of these jobs that a parent's end has cancelled, and theirs in turn."""
+    """Return the children of these jobs that a parent's end has cancelled, recursively."""
     child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
     latches = _binding(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
     found, level = set[UUID](), parent_ids
     while level:
-        theirs = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH))
-        level = {id for some in theirs for id in some.values_list("child_id", flat=True)} - found
+        batches = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH))
+        level = {id for batch in batches for id in batch.values_list("child_id", flat=True)} - found
         found |= level
     return sorted(found)
 
 
 def free_to_return(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return those of the cancelled jobs that no other job would cancel again, each after its parents."""
-    in_the_way: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
+    """Return the cancelled jobs that no parent would cancel again after a requeue, parents first."""
+    blockers: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
     children = defaultdict[UUID, list[UUID]](list)
     state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
     for batch in batched(job_ids, queries.BATCH):
         latches = _binding(using).filter(child_id__in=batch)
-        for child, parent, if_failed, its in latches.values_list("child_id", "parent_id", "if_failed", state):
-            if its in (None, CANCELLED) or cancels(if_failed, its):
-                in_the_way[child].add(parent)
+        rows = latches.values_list("child_id", "parent_id", "if_failed", state)
+        for child, parent, if_failed, parent_state in rows:
+            if parent_state in (None, CANCELLED) or cancels(if_failed, parent_state):
+                blockers[child].add(parent)
                 children[parent].append(child)
-    free = [id for id in job_ids if not in_the_way[id]]
-    for parent in free:  # which grows meanwhile
+    free = [id for id in job_ids if not blockers[id]]
+    for parent in free:  # the list grows during the loop
         for child in children[parent]:
-            in_the_way[child].discard(parent)
-            if not in_the_way[child]:
+            blockers[child].discard(parent)
+            if not blockers[child]:
                 free.append(child)
     return free
 

@@ -19,7 +19,7 @@ from django_backwave.store.latches import queries
 
 
 def refuse(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
-    """Raise InvalidJob if a parent is in another shard, or on its way to one. One that is away is skipped."""
+    """Raise InvalidJob if a parent is in another shard, or on its way to one. Skip unreachable shards."""
     others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
     for id, there in find(parent_ids, others):
         if there != using:
@@ -27,21 +27,21 @@ def refuse(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
 
 
 def find(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
-    """Yield the jobs that these databases have or deliver, each with its shard. Skip one that is away."""
+    """Yield each job that these databases hold or deliver, with its shard. Skip unreachable databases."""
     for alias in aliases:
         in_transaction = caller_has_transaction(connections[alias])
         try:
             with nullcontext() if in_transaction else unless_silent(alias):
                 found = dict(_homes(ids, alias))
         except (DatabaseError, InterfaceError):
-            if in_transaction:  # it is broken now, and its owner must know
+            if in_transaction:  # the caller's transaction is now broken, so the caller must see the error
                 raise
             continue
         yield from found.items()
 
 
 def _homes(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
-    """Yield those that a database has, each with its shard. A delivery has the id of its job."""
+    """Yield the jobs found in one database, each with its shard. A delivery has the id of its job."""
     for batch in batched(ids, queries.BATCH):
         jobs = Job.objects.using(alias).filter(pk__in=batch)
         yield from ((id, alias) for id in jobs.exclude(name=DELIVER).values_list("pk", flat=True))

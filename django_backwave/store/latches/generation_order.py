@@ -1,7 +1,7 @@
 """Latches that only order two generations of a key, so that a replacement's arguments run last.
 
-To workers of 0.4 such a latch must look like any other with "run_anyway". So a second latch of the same pair
-marks it, with ORDER, which is open from the start. The older job is no parent of the newer one.
+To workers of 0.4, such a latch must look like any other with "run_anyway". So it is marked by a second latch
+for the same pair, which has ORDER and is open from the start. The older job doesn't count as a parent.
 
 An enqueue only writes these latches, because it must not lock a job that runs. The sweep then cancels an
 older job that waits to be tried again, but only once its replacement is due and has not expired. Until then
@@ -41,22 +41,22 @@ def after_older(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
 
 
 def make_way(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
-    """End the wait for those of these jobs that wait to go on; return whether there were any.
+    """Stop these jobs from blocking their replacements while they wait to resume; return whether any did.
 
-    One with steps goes on beside its replacement. Any other is cancelled once its replacement is due, unless
-    it has children, who would be cancelled with it. Jobs that somebody has locked are left to the next sweep.
+    A job with steps continues alongside its replacement. Any other job is cancelled once its replacement is
+    due, unless it has children, which would be cancelled too. Locked jobs are left to the next sweep.
     """
     at = clock.instant(using, now)
     if not job_ids or not (found := _in_the_way(job_ids, at, using)):
         return False
     with writing(using):
-        mine = _in_the_way(queries.lock_free(found, using), at, using)
-        beside = _in_steps(mine, using)
-        latches = queries.shut(using).filter(queries.only_orders(), parent_id__in=beside)
+        locked = _in_the_way(queries.lock_free(found, using), at, using)
+        with_steps = _in_steps(locked, using)
+        latches = queries.shut(using).filter(queries.only_orders(), parent_id__in=with_steps)
         children = queries.lock_free(list(latches.values_list("child_id", flat=True)), using)
         add.change(latches.filter(child_id__in=children), using, ended_as=BY_HAND)
         unblock.free(children, at, using)
-        if stale := mine - beside:
+        if stale := locked - with_steps:
             queries.jobs(stale, using).update(
                 **end_columns.ended(JobState.CANCELLED, SUPERSEDED_CAUSE, at, using)
             )
@@ -71,7 +71,7 @@ def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
 
 
 def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
-    """Return those jobs that have started and wait again, and that need not hold up their replacement."""
+    """Return the jobs that have started, are pending again, and should no longer block their replacement."""
     marks = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
     if not (older := set(marks.values_list("parent_id", flat=True))):
         return set()
@@ -85,7 +85,7 @@ def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UU
 
 
 def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:
-    """Return those latches whose child could start now if the latch were open."""
+    """Return the latches whose child could start now if the latch were open."""
     timed = latches.alias(
         due_at=queries.column_of("child_id", "due_at"), expires_at=queries.column_of("child_id", "expires_at")
     )
@@ -93,7 +93,7 @@ def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Lat
 
 
 def _in_steps(job_ids: Collection[UUID], using: str) -> set[UUID]:
-    """Return those jobs that have recorded a step. They may wait for days, and must not stop halfway."""
+    """Return the jobs that have recorded a step. Such jobs may wait for days, and must not stop halfway."""
     return set(_steps(using).filter(job_id__in=job_ids).values_list("job_id", flat=True).distinct())
 
 

@@ -1,8 +1,8 @@
-"""Keeps the pruner from the parents of a child whose transaction is still open.
+"""Keeps the pruner from deleting the parents of a child whose transaction is still open.
 
-The pruner can't read that child's latches, and a running parent must not be locked against its worker.
-PostgreSQL has a lock that stops only a delete. On MySQL a locking read meets rows that are not committed yet.
-SQLite has one writer at a time. The pruner gets a lock timeout, and leaves the job for later.
+The pruner can't see that child's latches, and a lock on a running parent must not block the parent's worker.
+PostgreSQL has a lock that blocks only deletes. On MySQL, a locking read also runs into uncommitted rows.
+SQLite has one writer at a time. In each case the pruner gets a lock timeout, and leaves the job for later.
 """
 
 from collections.abc import Collection, Mapping
@@ -20,7 +20,7 @@ from django_backwave.store.latches import queries
 
 
 def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
-    """Keep jobs from being deleted until the open transaction ends, which has written latches to them."""
+    """Keep jobs from being deleted until the open transaction, which wrote latches to them, ends."""
     if not (parent_ids and is_postgres(using)):
         return
     table = connections[using].ops.quote_name(Job._meta.db_table)
@@ -42,7 +42,7 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
         for batch in batched(_worth_a_wait(states, using), queries.BATCH):
             ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, NOBODY)]
             with connection.cursor() as cursor:
-                # No row has that state, so no lock is kept.
+                # No row has the state -1, so this waits for locks but keeps none.
                 cursor.execute(
                     f"SELECT 1 FROM {table} FORCE INDEX (PRIMARY)"
                     f" WHERE id IN ({', '.join(['%s'] * len(ids))}) AND state = -1 LOCK IN SHARE MODE",
@@ -51,7 +51,7 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
 
 
 def _worth_a_wait(states: Mapping[UUID, int], using: str) -> list[UUID]:
-    """On MySQL we would also wait for an open requeue. So leave out failed jobs that are too new to prune."""
+    """Leave out failed jobs that are too new to prune, because MySQL would also wait for an open requeue."""
     found = [id for id, state in states.items() if state == SUCCEEDED]
     for setting, among in (("KEEP_DONE", {CANCELLED}), ("KEEP_DEAD", GIVEN_UP)):
         failed, keep = [id for id, state in states.items() if state in among], conf.seconds_or_none(setting)

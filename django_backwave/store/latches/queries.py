@@ -16,7 +16,7 @@ from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.locking import skip_locked
 
-#: A job that waits for other jobs. With a lane it would wait for a limit.
+#: Matches jobs that wait for other jobs. A WAITING job with a lane waits for a limit instead.
 AFTER_OTHERS = Q(state=WAITING, lane=None)
 
 type Locking = Callable[..., QuerySet[Job]]
@@ -26,12 +26,12 @@ BATCH = 1000
 
 
 def shut(using: str) -> Readable[Latch]:
-    """Return the latches that hold their children."""
+    """Return the shut latches, which make their children wait."""
     return Latch.objects.using(using).filter(ended_as=None)
 
 
 def only_orders() -> Exists:
-    """Return the condition that a latch only orders two generations of a key, and so names no parent."""
+    """Return the condition that a latch only orders two generations of a key, and has no real parent."""
     pair = Latch.objects.filter(parent_id=OuterRef("parent_id"), child_id=OuterRef("child_id"))
     return Exists(pair.filter(ended_as=BY_HAND, if_failed=ORDER))
 
@@ -53,7 +53,7 @@ def state_for_children() -> Case:
 
 
 def with_patient_children(parents: Any) -> Any:
-    """Return those of some jobs for whose success a child waits, even if they have failed."""
+    """Filter ``parents`` to those with a child that waits for their success, even after a failure."""
     patient = shut(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
     holding = patient.alias(state=column_of("child_id")).filter(state=WAITING)
     return parents.alias(latch=any_of(holding, "parent_id")).filter(latch__isnull=False)
@@ -68,20 +68,20 @@ def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:
 def read_states(
     ids: Collection[UUID], *, among: tuple[int, ...] = (), how: Locking | None = None, using: str
 ) -> Statement:
-    """Read id and state of jobs, of those ``among`` some states if any are given. ``how`` locks them."""
+    """Read the id and state of jobs. ``among``, if given, filters by state, and ``how`` locks the rows."""
     found = jobs(ids, using).filter(state__in=among) if among else jobs(ids, using)
     return selecting((how(found, using=using) if how else found).values_list("pk", "state"))
 
 
 def any_of(latches: QuerySet[Latch], side: str) -> Any:
-    """Return, for a query of jobs, the id of a latch that has the job on this side, or NULL.
+    """Return a subquery for a job query: the id of any latch whose column ``side`` has the job, or NULL.
 
-    Unlike EXISTS, a planner can't turn this into a join that reads all latches.
+    Unlike with EXISTS, the planner can't turn this into a join that reads all latches.
     """
     own = latches.filter(**{side: OuterRef("pk")})
     return Subquery(own.values("pk")[:1])
 
 
 def column_of(side: str, column: str = "state") -> Any:
-    """Return, for a query of latches, a column of the job on one side, or NULL if it is gone."""
+    """Return a subquery for a latch query: a column of the job in ``side``, or NULL if the job is gone."""
     return Subquery(Job.objects.filter(pk=OuterRef(side)).values(column))

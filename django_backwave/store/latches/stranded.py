@@ -2,7 +2,7 @@
 
 That can't happen on a database with one writer. With several, row locks don't reach across nodes: the last
 two parents may each see the other's latch shut, and both leave the child alone. No flag marks such a child,
-so this walks through all waiting jobs. It is a net for accidents, and no support for several writers.
+so this module scans all waiting jobs. It is a safety net, and does not make several writers supported.
 """
 
 from datetime import datetime
@@ -24,10 +24,10 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.locking import by_index, writing
 from django_backwave.store.latches import queries, unblock
 
-#: The waiting jobs that one statement looks at.
+#: The number of waiting jobs that one statement checks.
 SLICE = 5000
 
-# Unlike EXISTS, a planner can't turn these subqueries into joins that read all latches. A job without any
+# Unlike with EXISTS, the planner can't turn these subqueries into joins that read all latches. A job with no
 # latch is left alone: nothing says that its parents have ended.
 _STRANDED = """
     SELECT id FROM ({jobs}) job
@@ -38,7 +38,7 @@ _STRANDED = """
 
 
 class Place(NamedTuple):
-    """Where a waiting job stands in the index."""
+    """The position of a waiting job in the index."""
 
     queue: str
     lane: str | None
@@ -48,19 +48,19 @@ class Place(NamedTuple):
 
 
 class Search:
-    """One worker's way through the waiting jobs, in the order of their index, over and over."""
+    """One worker's repeating scan of the waiting jobs, in index order, one batch at a time."""
 
     def __init__(self) -> None:
         self._last: Place | None = None
 
     @property
     def is_under_way(self) -> bool:
-        """Whether there are more jobs behind the last slice."""
+        """Whether the current pass has more jobs to check."""
         return self._last is not None
 
     @quarantining_unreadable
     def step(self, *, using: str, now: datetime | None = None) -> list[UUID]:
-        """Free or cancel the stranded children in the next slice, and return them."""
+        """Free or cancel the stranded children in the next batch, and return their ids."""
         found, last = list[UUID](), None
         with by_index("backwave_waiting", using):
             for jobs in _behind(self._last, using):
@@ -72,7 +72,7 @@ class Search:
 
 
 def _behind(last: Place | None, using: str) -> list[QuerySet[Job]]:
-    """Return the ranges of the index behind a job. Joined by OR, they would be read from its start."""
+    """Return the index ranges after a position. A single query with OR would read from the index's start."""
     vendor, order = connections[using].vendor, (by_instant("due_at"), "id")
     jobs = waiting_jobs(using).order_by("queue", "lane", "-priority", *order)
     if vendor == "sqlite":  # here the children are in the claim's index
@@ -108,7 +108,7 @@ def _stranded_among(jobs: QuerySet[Job], using: str) -> list[UUID]:
 
 
 def _end_of_slice(jobs: QuerySet[Job], using: str) -> Place | None:
-    """Return the last job of a full slice, or None if there are fewer jobs."""
+    """Return the position of the last job of a full batch, or None if there are fewer jobs."""
     for row in jobs.values_list(*Place._fields)[SLICE - 1 : SLICE]:
         _, _, priority, due_at, _ = row
         require(isinstance(priority, int) and isinstance(due_at, datetime))
@@ -117,12 +117,12 @@ def _end_of_slice(jobs: QuerySet[Job], using: str) -> Place | None:
 
 
 def _release(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
-    """Do what the end of their last parent should have done. Locked children wait for the next walk."""
+    """Free or cancel children as their last parent's end should have. Locked ones wait for the next pass."""
     with writing(using):
-        mine = queries.jobs(list(queries.lock_free(child_ids, using)), using).filter(queries.AFTER_OTHERS)
-        # Look again under the lock: a requeue may have shut a latch since.
+        locked = queries.jobs(list(queries.lock_free(child_ids, using)), using).filter(queries.AFTER_OTHERS)
+        # Check again under the lock, because a requeue may have shut a latch since the scan.
         shut = queries.any_of(queries.shut(using), "child_id")
-        ids = [pk for pk, latch in mine.values_list("pk", shut) if latch is None]
+        ids = [pk for pk, latch in locked.values_list("pk", shut) if latch is None]
         failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
         doomed = {
             child: (parent, JobState(state))

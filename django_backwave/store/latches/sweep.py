@@ -22,21 +22,21 @@ from django_backwave.store.latches import generation_order, queries, unblock
 
 
 class Swept(NamedTuple):
-    """``unblocked``: children may have become ready. ``more``: the next sweep should follow at once."""
+    """The result of one sweep of the latches."""
 
-    unblocked: bool
-    more: bool
+    unblocked: bool  # children may have become ready
+    more: bool  # the next sweep should follow immediately
 
 
 class Pager:
-    """Walks rows by id, a slice at a time, so rows that stay can't hide those behind them."""
+    """Pages through rows by id, so that rows that keep matching can't hide the rows after them."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self.last_id: Any = None
 
     def next(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
-        """Return a column of the next slice, by id."""
+        """Return the next page as a mapping from id to ``column``."""
         rest = found if self.last_id is None else found.filter(pk__gt=self.last_id)
         page = dict(rest.order_by("pk").values_list("pk", column)[: self._size])
         self.last_id = list(page)[-1] if len(page) == self._size else None
@@ -44,32 +44,30 @@ class Pager:
 
 
 def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the queries for the fresh latches and the parents, at which a ``Sweeper`` looks."""
+    """Return the queries for the fresh latches and the flagged parents that a ``LatchSweeper`` checks."""
     jobs = Job.objects.using(using)
     parents = jobs.filter(latching__in=[BLOCKING, MUST_UNBLOCK]).order_by("latching")
     return [_fresh(using).order_by("pk"), parents]
 
 
 def _fresh(using: str) -> Readable[Latch]:
-    return Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+    return Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean would not use the index
 
 
 class Sweeper:
-    """One worker's sweeps. It remembers how far each of their three searches has come."""
+    """One worker's sweeps of the latches, with the position of each of their three scans."""
 
     def __init__(self) -> None:
-        self._fresh, self._blocking, self._to_unblock = (
-            Pager(queries.BATCH),
-            Pager(queries.BATCH),
-            Pager(unblock.SLICE),
-        )
+        self._fresh = Pager(queries.BATCH)
+        self._blocking = Pager(queries.BATCH)
+        self._to_unblock = Pager(unblock.SLICE)
         # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
         self._again = False
         self._in_a_hurry = False  # unblocking has a backlog, so the search for unmarked parents waits
 
     @quarantining_unreadable
     def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
-        """Flag the parents of a slice of fresh latches, or unblock a slice of children, or both."""
+        """Flag the parents of a batch of fresh latches, or unblock a batch of children, or both."""
         jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
         if self._to_unblock.last_id is None:
             fresh = _fresh(using).only("parent_id").readable()
@@ -99,20 +97,19 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         return unblock.Unblocked()
     latches, parents = Latch.objects.using(using), set(fresh.values())
     with writing(using):
-        mine = queries.lock_free(parents, using)
-        theirs = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in mine])
-        latches.filter(pk__in=list(skip_locked(theirs, using=using).values_list("pk", flat=True))).update(
-            fresh=None
-        )
+        locked = queries.lock_free(parents, using)
+        of_locked = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in locked])
+        latch_ids = list(skip_locked(of_locked, using=using).values_list("pk", flat=True))
+        latches.filter(pk__in=latch_ids).update(fresh=None)
         failpoint("announce: latches written")
-        _flag(mine, using)
-        others = parents - mine.keys()
+        _flag(locked, using)
+        others = parents - locked.keys()
         gone = dict.fromkeys(others - queries.states(others, using).keys(), CANCELLED)
         return unblock.open_latches(gone, gone=True, using=using, now=now)
 
 
 def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
-    """Unblock a slice of the children of these ended jobs. Jobs that somebody has locked are skipped."""
+    """Unblock a batch of the children of these ended jobs. Locked jobs are skipped."""
     if not job_ids:
         return unblock.Unblocked()
     with writing(using):
@@ -139,8 +136,8 @@ def give_up(old: QuerySet[Job], *, using: str) -> None:
     if not ids:
         return
     with writing(using):
-        mine = dict(skip_locked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
-        patient = queries.shut(using).filter(parent_id__in=mine, if_failed__in=(IfFailed.WAIT, HOLD))
-        pks = list(skip_locked(patient[: 10 * queries.BATCH], using=using).values_list("pk", flat=True))
+        locked = dict(skip_locked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
+        waiting = queries.shut(using).filter(parent_id__in=locked, if_failed__in=(IfFailed.WAIT, HOLD))
+        pks = list(skip_locked(waiting[: 10 * queries.BATCH], using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
-        _flag(mine, using)
+        _flag(locked, using)

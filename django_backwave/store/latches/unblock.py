@@ -1,8 +1,8 @@
 """Unblocks the children of jobs that have ended, in the open transaction, which must be READ COMMITTED.
 
-Whoever opens a latch locks its child first, and then looks for the child's other shut latches. So if the last
-two parents end at once, the second sees the first one's latch open. If somebody else has locked the child,
-the latch stays shut and the parent stays MUST_UNBLOCK, for the sweep.
+A transaction locks the child before it opens a latch, and then checks the child's other latches. So if the
+last two parents end concurrently, the second sees the first one's latch open. If another transaction has
+locked the child, the latch stays shut and the parent stays MUST_UNBLOCK, and the sweep opens the latch later.
 """
 
 from collections import defaultdict
@@ -26,25 +26,25 @@ from django_backwave.store.latches import queries
 #: About this many latches are opened in one transaction.
 SLICE = 250
 
-#: The most slices of latches that are passed over because somebody has locked their children.
+#: The most batches of latches that are read while skipping latches whose children are locked.
 LOOKS = 40
 
 
 class Unblocked(NamedTuple):
-    """How many latches were opened, how many children that cancelled, and whether no latch was left out."""
+    """The result of opening a batch of latches."""
 
-    latches: int = 0
-    cancelled: int = 0
-    is_all: bool = False
+    latches: int = 0  # how many latches were opened
+    cancelled: int = 0  # how many children were cancelled
+    is_all: bool = False  # no latch was left for later
 
 
 def unblock_children(
     job_ids: Collection[UUID], *, succeeded: Collection[UUID] = (), using: str, now: datetime | None = None
 ) -> Unblocked:
-    """Open up to a slice of the latches of these locked jobs, and make their children READY or cancel them.
+    """Open up to one batch of the latches of these locked jobs, and make their children READY or cancel them.
 
-    Of ``job_ids`` only those count that are MUST_UNBLOCK. ``succeeded``: further jobs, which the caller knows
-    to have succeeded, so that their state need not be read.
+    Jobs in ``job_ids`` are ignored unless they are MUST_UNBLOCK. ``succeeded``: further jobs that the caller
+    knows to have succeeded, so that their state need not be read.
     """
     states = dict(_to_unblock(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
     if not states:
@@ -94,7 +94,7 @@ def _shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: s
 def open_latches(
     states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
 ) -> Unblocked:
-    """Open a slice of the latches whose ``if_failed`` reacts to the parent's state; free or cancel children.
+    """Open a batch of the latches whose ``if_failed`` reacts to the parent's state; free or cancel children.
 
     For parents that are ``gone``, ``if_failed`` does not matter. If no latch is left out, this clears
     ``latching`` of the parents that succeeded. A latch that is written later is fresh, so the sweep sets the
@@ -104,7 +104,7 @@ def open_latches(
     due = [{"ids": ids, "if_failed": None if gone else concerned(state)} for state, ids in groups]
     latches, is_all = _with_locked_children(due, using)
     if any(states[each.parent_id] != SUCCEEDED for each in latches):
-        # A requeue or a "run now" may have changed a latch before the lock was ours.
+        # A requeue or a "run now" may have changed a latch before its child was locked here.
         latches &= set(map(_Due._make, _still_shut([each.pk for each in latches], using=using)))
     ordered = sorted(latches)
     by_state = grouped((each.pk, states[each.parent_id]) for each in ordered)
@@ -133,15 +133,16 @@ class _Due(NamedTuple):
 
 
 def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_Due], bool]:
-    """Lock a slice of the latches' children; return their latches, and whether no latch was left out.
+    """Lock the children of a batch of due latches; return those latches, and whether none was left out.
 
-    Children that no longer wait count too: their latches must open, or they would hide the others.
+    Children that no longer wait are included: their latches must open, or they would hide the other latches.
     """
-    mine: set[_Due] = set()
+    mine: set[_Due] = set()  # the latches whose children this transaction has locked
     for start in range(0, LOOKS * SLICE, SLICE):
         page = list(map(_Due._make, _page(due, start=start, size=SLICE, using=using)))
         children = {each.child_id for each in page}
-        # A child that we could not lock is held by somebody else, or was pruned by a release without latches.
+        # A child that can't be locked is held by another transaction, or was pruned by a release without
+        # latches. Skip only the children that still exist.
         held = queries.states(children - queries.lock_free(children, using).keys(), using)
         mine |= {each for each in page if each.child_id not in held}
         if len(page) < SLICE or len(mine) >= SLICE:
@@ -173,14 +174,14 @@ def _open(pks: Collection[int], state: int, finished: Collection[UUID], *, using
 def cancel(
     child_ids: Collection[UUID], parent: UUID, end: JobState | None, at: Expression, using: str
 ) -> int:
-    """Cancel locked children for a parent's ``end``, which is None if it is gone. Return how many."""
+    """Cancel locked children, and return how many. ``end``: the parent's state, or None if it is gone."""
     cause = f"{AFTER_CAUSE}{parent}, which " + ("is gone" if end is None else f"was {end.label}")
     waiting = queries.jobs(child_ids, using).filter(queries.AFTER_OTHERS)
     return waiting.update(**end_columns.ended(JobState.CANCELLED, cause, at, using))
 
 
 def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
-    """Make those of these locked children READY that wait, and have no shut latch."""
+    """Make these locked children READY if they are waiting and have no shut latch."""
     found = _children(child_ids, using=using)
     ready = {
         pk: queue for pk, queue, state, lane, latch in found if (state, lane, latch) == (WAITING, None, None)
@@ -193,7 +194,7 @@ def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
 
 @compiled.once
 def _children(ids: Collection[UUID], *, using: str) -> Statement:
-    # No condition on the state: by old statistics PostgreSQL would walk the index of all waiting jobs.
+    # Don't filter by state: with outdated statistics, PostgreSQL would scan the index of all waiting jobs.
     has_shut = queries.any_of(queries.shut(using), "child_id")
     return selecting(queries.jobs(ids, using).values_list("pk", "queue", "state", "lane", has_shut))
 
@@ -202,13 +203,13 @@ def _children(ids: Collection[UUID], *, using: str) -> Statement:
 def _make_ready(
     ids: Collection[UUID], at: Expression, queue: str | None, details: str | None, *, using: str
 ) -> Statement:
-    """Make locked jobs ready, due from now on at the earliest. With payloads it wakes workers."""
+    """Make locked jobs READY, due no earlier than now. If ``queue`` is given, also notify workers."""
     due_at = Greatest("due_at", at if queue is None else notify.NotifyingInstant(queue, details, at))
     return updating(queries.jobs(ids, using), state=READY, due_at=due_at)
 
 
 def grouped[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:
-    """Return the items of each key."""
+    """Group (item, key) pairs into a list of items per key."""
     groups = defaultdict[Key, list[Item]](list)
     for item, key in pairs:
         groups[key].append(item)

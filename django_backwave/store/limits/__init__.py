@@ -1,8 +1,11 @@
 """Limits and fair turns (G15).
 
-A limited job that is due waits in its lane, out of the ordinary claim's way. ``claim`` starts the jobs of one
-limit, ``lanes`` finds lanes and moves jobs in and out, ``declarations`` writes what the code says of limits,
-and ``gates`` makes the other writes to limits and places.
+A limited job that is due waits in its lane, where the ordinary claim doesn't see it.
+
+- ``claim.py`` starts the jobs of one limit.
+- ``lanes.py`` finds lanes, and moves jobs into and out of them.
+- ``declarations.py`` writes the limits that the code declares to their rows.
+- ``gates.py`` makes all other writes to limits and places.
 
 Lock order: limits, places, jobs. A start skips whatever is locked, and no enqueue locks a limit or a place.
 """

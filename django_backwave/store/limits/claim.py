@@ -1,10 +1,10 @@
 """Starts the jobs of one limit's lanes in one queue. ``LimitClaimer.claim`` has the steps.
 
-A claim reads the gates without a lock, decides, and then starts jobs only with the places and paces that are
-unchanged. An attempt that has ended never runs again, so a place that was free and is unchanged is free.
+A claim reads the gates without a lock and decides what to start. It then starts a job only if the job's
+places and paces are unchanged. An ended attempt never runs again, so an unchanged free place is still free.
 
-Which gates a lane's next job needs is a guess until that job is started. Then it is checked, and a job that
-came through the wrong gates goes back unrun. That check is the guarantee.
+Until a job is started, the claim only guesses which gates that job needs. The guess is checked after the
+start, and a job that passed the wrong gates is returned without running. This check enforces the limits.
 """
 
 import math
@@ -25,8 +25,11 @@ from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.engines import engine
 from django_backwave.store.limits import gates, lanes
 
-#: After so many claims in a row that lost a place to another worker, the next waits this many seconds.
-RACES, AFTER_RACES = 3, 0.025
+#: After this many consecutive claims that lost a place to another worker, the round ends.
+RACES = 3
+
+#: The wait before the next claim, for each consecutive claim that lost a place.
+AFTER_RACES = 0.025
 
 #: The gates that the next job of each lane must pass.
 type Gates = Mapping[str, Sequence[Gate]]
@@ -61,8 +64,8 @@ class LimitClaimer:
         self.rotation = LaneRotation(setup.random, setup.monotonic, long_rests=setup.long_rests)
         self._hints = Hints()
         self._turns = Turns(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
-        self._expect_usual = True  # the last claim started jobs, and met only open gates and usual routes
-        self._races = 0  # claims in a row that lost a grant to another worker
+        self._expect_usual = True  # the last claim started jobs, and saw only open gates and usual routes
+        self._races = 0  # consecutive claims that lost a grant to another worker
         self.missing = set[str]()  # the limits that had no row at the last read
 
     @quarantining_unreadable
@@ -91,7 +94,7 @@ class LimitClaimer:
             jobs, [], moved_to_lanes=moved_to_lanes, needs_release=not went_back, more=more, again_in=again_in
         )
 
-    # Which gates?
+    # Finding the gates.
 
     def _routes_and_gates(
         self, usual: Mapping[str, Route | None], claim: _Claim
@@ -114,7 +117,7 @@ class LimitClaimer:
         return routes, found
 
     def _read_routes(self, window: list[str], claim: _Claim) -> dict[str, Route]:
-        """Return the route of each lane's first job. Forget the empty lanes, and divide the mixed ones."""
+        """Return the route of each lane's first job. Drop empty lanes, and split lanes that mix tenants."""
         if not window:
             return {}
         heads = engine(claim.using).read_heads(
@@ -144,7 +147,7 @@ class LimitClaimer:
             if all(name in known for name in route)
         }
 
-    # Who may start?
+    # Deciding which lanes may start a job.
 
     def _allot(self, found: Gates, unusual: set[str], claim: _Claim) -> list[str]:
         """Return a lane for each start that the slots and the gates allow."""
@@ -179,12 +182,12 @@ class LimitClaimer:
         ]
 
     def _pass_turns(self, grants: list[Grant], found: Gates, claim: _Claim) -> None:
-        """Write whose turn it is at shared gates. This comes first, so that no claimed job waits for it."""
+        """Write whose turn it is at shared gates. Do so before the start, so that no claimed job waits."""
         starts = Counter(gate for grant in grants for gate in grant.gates)
         for gate, turn in [*self._turns.taken(starts), *self._turns.asked(found.values())]:
             gates.pass_turn(gate.row, turn, using=claim.using)
 
-    # The start, and the guarantee.
+    # Starting jobs, and checking their routes.
 
     def _start(self, grants: list[Grant], claim: _Claim) -> Started:
         if not grants:
@@ -202,7 +205,7 @@ class LimitClaimer:
         return started
 
     def _check(self, started: Started, routes: Mapping[str, Route]) -> tuple[list[Claimed], list[Claimed]]:
-        """Return the jobs that came through their own gates, and the others."""
+        """Split the started jobs into those that passed the right gates and those that did not."""
         jobs, wrong, code = list[Claimed](), list[Claimed](), self._setup.routes
         for grant, job in started:
             if job is None:
@@ -210,8 +213,8 @@ class LimitClaimer:
             paces = tuple((gate.row.key, gate.row.next_takes) for gate in grant.paces)
             spacing = min((1 / gate.rate for gate in grant.paces), default=None)
             closes = grant.gates[0].row.key if code.may_close(job.name) else None
-            its = jobs if code.of_job(job) == routes[grant.lane] else wrong
-            its.append(
+            target = jobs if code.of_job(job) == routes[grant.lane] else wrong
+            target.append(
                 job._replace(
                     may_prefetch=False,
                     fencing_number=grant.fencing_number,
@@ -223,23 +226,25 @@ class LimitClaimer:
         return jobs, wrong
 
     def _send_back(self, wrong: list[Claimed], claim: _Claim) -> bool:
-        """Move jobs that passed the wrong gates to their own lanes, unrun; return whether all were moved."""
+        """Move jobs that passed the wrong gates to their own lanes; return whether all were moved."""
         if not wrong:
             return True
         code = self._setup.routes
         own_lanes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
         claim.moved.extend(lane for _, lane in own_lanes)
-        went = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=claim.using, now=claim.now)
+        all_moved = lanes.move_to_lanes(
+            own_lanes, worker=self._setup.worker, using=claim.using, now=claim.now
+        )
         gates.give_back(wrong, using=claim.using)
         mixed = {
             job.lane for job in wrong if job.lane and tenant_of(code.of_job(job)[0]) != tenant_of(job.lane)
         }
         for lane in sorted(mixed):
             self._divide(lane, claim)
-        return went
+        return all_moved
 
     def _divide(self, lane: str, claim: _Claim) -> bool:
-        """Move a lane's first jobs to the lanes of their tenants, and return whether any went."""
+        """Move a lane's first jobs to the lanes of their tenants, and return whether any were moved."""
         moved = lanes.sort(
             in_lane(claim.request.queue, lane, claim.using), self._setup.routes, using=claim.using
         )
@@ -247,35 +252,35 @@ class LimitClaimer:
         self.rotation.served(lane)
         return bool(moved)
 
-    # Whose turn is next?
+    # Updating the rotation for the next claim.
 
     def _rotate(self, grants: list[Grant], started: Started) -> None:
         """Put the lanes that had their turn at the end, and forget the empty ones."""
         self._races = self._races + 1 if len(started) < len(grants) else 0
-        # A lane that loses a race keeps its turn. One that always loses has a locked row, and must make way.
+        # A lane that loses a race keeps its turn. A lane that keeps losing has a locked row, and goes last.
         for grant in grants if self._races > RACES else (grant for grant, _ in started):
             self.rotation.served(grant.lane)
         for lane in dict.fromkeys(grant.lane for grant, job in started if job is None):
             self._found_empty(lane)
 
     def _found_empty(self, lane: str) -> None:
-        if not self._hints.drop(lane):  # else the hint may have hidden jobs
+        if not self._hints.drop(lane):  # a lane with a hint stays, because the hint may have hidden jobs
             self.rotation.forget(lane)
 
     def _rest_shut(self, found: Gates) -> None:
-        """Rest the lanes whose tenant's gate is shut. Behind a shared gate lanes keep their order."""
-        for lane, its in found.items():
-            if shut := [gate for gate in its if not gate.shared and not gate.room(1)]:
+        """Rest the lanes whose tenant's gate is shut. Lanes that wait at a shared gate keep their order."""
+        for lane, lane_gates in found.items():
+            if shut := [gate for gate in lane_gates if not gate.shared and not gate.room(1)]:
                 self.rotation.rest(lane, max(gate.opens_in for gate in shut))
 
     def _may_find_more(self, found: Gates) -> bool:
-        """Whether to claim again at once. Each claim rests, forgets or serves lanes, so a round does end."""
+        """Whether to claim again immediately. Each claim rests, drops or serves lanes, so rounds do end."""
         all_wait = any(gate.shared and not gate.room(1) for gate in _all(found))
         return bool(self.rotation.awake) and not all_wait and self._races <= RACES
 
     def _again_in(self, found: Gates) -> float:
         """Return the seconds after which a claim may find something, even if no job ends."""
-        opens_in = (max(gate.opens_in for gate in its) for its in found.values())
+        opens_in = (max(gate.opens_in for gate in lane_gates) for lane_gates in found.values())
         waits = (*opens_in, AFTER_RACES * self._races, self._turns.again_in)
         return min(self.rotation.opens_in, *(seconds or math.inf for seconds in waits))
 

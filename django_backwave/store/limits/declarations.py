@@ -1,4 +1,4 @@
-"""Writes the limits of a worker's code to their rows. What operators have set there stays."""
+"""Writes the limits that a worker's code declares to their rows. Operators' overrides are kept."""
 
 from collections.abc import Mapping, Set
 from datetime import datetime
@@ -27,8 +27,8 @@ def declare(
     ``job_names``: all job names that the code defines, with or without a limit.
     """
     names = {*declared, *(name for rule in declared.values() for name in rule.was)}
-    operated = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
-    rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False) | operated)
+    overridden = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
+    rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False) | overridden)
     stored = {row.key: row for row in rows if "/" not in row.key}
     if job_names:
         _warn_of_tenants(sorted(row.key for row in rows if tenant_of(row.key)), declared)
@@ -53,7 +53,7 @@ def declare(
 def _as_declared(
     declared: Mapping[str, LimitRule], own: Set[str], stored: Mapping[str, Limit]
 ) -> list[Limit]:
-    """Return the rows as they should be. Job names that only other workers know stay where they are."""
+    """Return the rows as they should be. Job names that only other workers know stay in their rows."""
     rows = []
     for key in sorted({*declared, *stored}):
         old = stored.get(key) or Limit()
@@ -68,7 +68,7 @@ def _values(row: Limit) -> list[object]:
 
 
 def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
-    """Copy the operator's numbers, the closings and the pace to a renamed job's limit from its former one."""
+    """Copy overrides, closing times and pace from a renamed job's former limit to its new limit."""
     limits = Limit.objects.using(using).readable()
     former = [row for row in limits.filter(pk__in=was) if row.jobs != []]
     if former:
@@ -79,7 +79,7 @@ def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
 
 
 def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRule]) -> None:
-    """Warn if jobs have left a limit that has an operator's numbers, and no new limit inherits them."""
+    """Warn if jobs have left a limit that an operator has overridden, and no new limit inherits that."""
     if old is None or (old.set_at_once is None and not old.set_starts):
         return
     left = sorted(set(old.job_names) - set(new.job_names))
@@ -88,11 +88,11 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRul
         logger.warning(line, old.key, ",".join(left))
 
 
-def _warn_of_tenants(operated: list[str], declared: Mapping[str, LimitRule]) -> None:
-    """Warn of an operator's numbers for tenants that the code's ``each`` can't give."""
+def _warn_of_tenants(overridden: list[str], declared: Mapping[str, LimitRule]) -> None:
+    """Warn of an operator's overrides for tenants that the code's ``each`` can't produce."""
     left = [
         key
-        for key in operated
+        for key in overridden
         if (rule := declared.get(limit_of(key)))
         if not any(can_give(each, tenant_of(key)) for each in rule.formats)
     ]

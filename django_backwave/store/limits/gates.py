@@ -22,8 +22,11 @@ from django_backwave.store.database.locking import lock_wait, skip_locked, writi
 #: Seconds that a worker waits for a limit's row, which an operator's transaction may hold.
 LOCK_WAIT = 0.5
 
-#: Seconds after which an unused place is deleted, and the rows that one prune deletes.
-KEEP, SLICE = 24 * 3600.0, 500
+#: A place that has been unused for this long is deleted.
+KEEP = 24 * 3600.0
+
+#: The most rows of each table that one prune deletes.
+SLICE = 500
 
 
 def under(name: str, column: str) -> Q:
@@ -33,9 +36,9 @@ def under(name: str, column: str) -> Q:
 
 @contextmanager
 def unless_locked(using: str) -> Iterator[None]:
-    """Write in a transaction that is dropped if it has to wait for a row: the poller has other work to do.
+    """Open a transaction that silently rolls back after a short lock wait, so that the poller isn't held up.
 
-    If it can't even begin, as on a locked SQLite, the error is raised, and the poller tries again.
+    If the transaction can't even begin, as on a locked SQLite, the error is raised, and the poller retries.
     """
     begun = False
     try:
@@ -58,15 +61,15 @@ def add(tenants: Collection[LimitRow], places: Collection[PlaceRow], *, using: s
 
 
 def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | None = None) -> None:
-    """Close each gate for so many seconds. A longer closing stays."""
+    """Close each gate for the given seconds. A gate that is already closed for longer stays so."""
     for key, seconds in dict(sorted(gates)).items():
         limits, at = Limit.objects.using(using), clock.read(using, now)
         if "/" in key and not limits.filter(pk=key).exists():
             add([LimitRow(key, at)], [], using=using)
         with unless_locked(using):
             until = clock.after(at, seconds)
-            # ``store/maintenance/clock_rewind.py`` tells by ``spent_at`` whether the clock was ahead at this closing. So write
-            # it where no pace needs it, and where it lies in the future.
+            # ``store/maintenance/clock_rewind.py`` uses ``spent_at`` to detect that the clock was ahead when
+            # the gate closed. So set ``spent_at`` if no pace depends on it, or if it lies in the future.
             is_free = Q(spent=0) | Q(spent_at__gt=clock.after(at, STEP_BACK))
             spent_at = Case(When(is_free, then=clock.instant(using, now)), default=F("spent_at"))
             limits.filter(pk=key).exclude(closed_until__gte=until).update(
@@ -80,9 +83,9 @@ def pass_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:
 
 
 def give_back(unrun: Iterable[Claimed], *, using: str) -> None:
-    """Refund to their paces the starts of jobs whose handlers were not called: a pace may allow one a day.
+    """Refund the starts of jobs whose handlers were never called. A pace may allow only one start per day.
 
-    A pace that has counted another start since gets no refund, or the next could follow that one too soon.
+    A pace that has counted another start since gets no refund, or the next start could follow too soon.
     """
     for (key, takes), count in sorted(Counter(pace for job in unrun for pace in job.paces).items()):
         _write_if(key, Q(takes=takes), {"spent": F("spent") - count, "takes": takes % LAST_COUNT + 1}, using)
@@ -96,7 +99,7 @@ def _write_if(key: str, unchanged: Q, values: dict[str, Any], using: str) -> Non
 
 
 def prune(*, using: str, now: datetime | None = None) -> int:
-    """Delete a slice of the places and lanes' rows that have long been unused; return how many."""
+    """Delete a batch of long-unused place rows and lane rows, and return how many."""
     at = clock.read(using, now)
     places = Place.objects.using(using).readable().filter(fence__lt=fence_at(clock.after(at, -KEEP)))
     free = places.alias(state=Place.holder_state()).filter(Q(state=None) | ~Q(state=RUNNING))
@@ -106,7 +109,7 @@ def prune(*, using: str, now: datetime | None = None) -> int:
 
 
 def _delete(found: QuerySet[Any], still: QuerySet[Any], using: str) -> int:
-    """Delete a slice of the rows in ``found``, except those that are locked or no longer in ``still``."""
+    """Delete a batch of the rows in ``found``, except rows that are locked or no longer match ``still``."""
     if ids := list(found.values_list("pk", flat=True)[:SLICE]):
         with unless_locked(using):
             ids = list(skip_locked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))

@@ -24,11 +24,13 @@ from django_backwave.store.engines import engine
 #: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
 HEAD = 500
 
-#: One ``sort_due()`` moves at most ``SLICES`` times ``HEAD`` jobs of each of ``PRIORITIES`` priorities.
-SLICES, PRIORITIES = 10, 10
+#: One ``sort_due_into_lanes()`` handles at most this many priorities, and this many batches of each.
+PRIORITIES = 10
+SLICES = 10
 
-#: What one statement of a listing reads: at first, and once it has met many lanes.
-PAGE, LARGE_PAGE = 200, 5000
+#: The rows that one statement of ``iter_queue_lanes()`` reads: at first, and once it has found many lanes.
+PAGE = 200
+LARGE_PAGE = 5000
 
 
 def listing(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, list[str]]]:
@@ -44,7 +46,7 @@ def listing(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, 
 
 
 def queues_with_waiting(using: str) -> Iterator[str]:
-    """Yield the queues that have waiting jobs, one index step each."""
+    """Yield the queues that have waiting jobs, with one index lookup per queue."""
     queue = None
     while (queue := _queue_below(queue, using=using)) is not None:
         yield queue
@@ -61,9 +63,9 @@ def _queue_below(queue: str | None, *, using: str) -> str | None:
 def move_to_lanes(
     jobs: Sequence[tuple[Claimed, str]], *, worker: str, using: str, now: datetime | None = None
 ) -> bool:
-    """Put claimed jobs into their lanes through the fence, unrun; return whether all of them went.
+    """Move claimed jobs to their lanes through the fence, without running them; return whether all moved.
 
-    One that is locked, or whose cancel was requested, stays with the worker, which must hand it back.
+    A job that is locked, or whose cancel was requested, stays with the worker, which must hand it back.
     """
     groups, count = defaultdict[tuple[str, int], list[UUID]](list), 0
     with writing(using):
@@ -83,7 +85,7 @@ def move_to_lanes(
 
 
 def is_for_others(request: ClaimRequest, lane: str, *, using: str) -> bool:
-    """Whether this worker can run no job at a lane's head. Evicting those would only hinder other workers."""
+    """Whether this worker can't run any job at a lane's head. Evicting them would hinder other workers."""
     if not request.unable:
         return False
     names = set(in_lane(request.queue, lane, using).values_list("name", flat=True)[:HEAD])
@@ -93,7 +95,7 @@ def is_for_others(request: ClaimRequest, lane: str, *, using: str) -> bool:
 def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
     """Make the jobs of paused names at a lane's head READY, and return whether there were any.
 
-    The ordinary claim steps over them at a bounded cost, and puts them back after the pause.
+    The ordinary claim skips such jobs at a bounded cost, and returns them to the lane after the pause.
     """
     jobs = in_lane(request.queue, lane, using)
     ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD] if name in request.skip_names]
@@ -110,7 +112,7 @@ def sort_due(
 ) -> set[str]:
     """Move the limited jobs at the front of a queue to their lanes, and return those lanes.
 
-    It goes on, slice by slice, while at least half of a slice's jobs are moved.
+    This continues batch by batch, as long as at least half of a batch's jobs are moved.
     """
     due = ready_jobs(using).filter(queue=queue, due_at__lte=clock.read(using, now)).order_by("due_at", "pk")
     lanes = set[str]()
@@ -124,9 +126,9 @@ def sort_due(
 
 
 def sort(jobs: QuerySet[Job], routes: Routes, *, skip_names: Collection[str] = (), using: str) -> list[str]:
-    """Move the limited jobs among the first ``HEAD`` to their own lanes, and return each moved job's lane.
+    """Move the limited jobs among the first ``HEAD_SIZE`` to their lanes; return each moved job's lane.
 
-    The jobs are not claimed for this, so it costs them no attempt.
+    The jobs are not claimed, so the move costs them no attempt.
     """
     first = jobs.values_list("pk", "name", "lane")[:HEAD]
     ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in skip_names]

@@ -1,10 +1,12 @@
-"""Corrects the instants that were written while the database's clock was ahead (G10).
+"""Corrects the timestamps that were written while the database's clock was ahead (G10).
 
-Some instants record when a row was written. If one lies in the future, the clock has gone back since. The row
-is then treated as written now, and the end of its wait moves back with it. Now is later than the real write,
-so no wait becomes shorter than it should be. An instant that may be the user's own choice is never moved.
-That leaves ``run_after``, ``expires``, the end of a step's sleep or wait, and the due time of a job that was
-replaced, requeued, rescheduled or woken meanwhile. The ends of jobs stay too, so those are pruned later.
+Some timestamps record when a row was written. If one lies in the future, the clock has gone back since. The
+row is then treated as written now, and the end of its wait moves back by the same amount. The real write was
+earlier than now, so no wait becomes shorter than it should be.
+
+A timestamp that the user may have chosen is never moved. That excludes ``run_after``, ``expires``, the end of
+a step's sleep or wait, and the due time of a job that was replaced, requeued, rescheduled or woken meanwhile.
+The finish times of jobs are not moved either, so those jobs are pruned later.
 
 ``store/enqueue/unique/keys.py`` corrects a key at its next enqueue, because no index finds such keys.
 """
@@ -32,52 +34,55 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import NOBODY, by_index, skip_locked, writing
 from django_backwave.store.reads.lookups import SILENCE
 
-#: The jobs that one statement looks at, and the rows that one transaction corrects.
-SLICE, BATCH = 5000, 250
+#: The number of jobs that one statement checks.
+SLICE = 5000
+
+#: The number of rows that one transaction corrects.
+BATCH = 250
 
 
 def horizon(using: str, now: datetime | None) -> datetime:
-    """Return the instant after which nothing can have been written yet, even if the clock wavers a little."""
+    """Return the latest time at which a row can have been written, allowing for small clock adjustments."""
     return clock.after(clock.read(using, now), STEP_BACK)
 
 
 class Rewinder:
-    """One worker's way through all that a wrong clock can hold up, a slice at a time."""
+    """One worker's repeating scan of all rows that a wrong clock can delay, one batch at a time."""
 
     def __init__(self, lease: float) -> None:
-        """``lease``: this worker's own, in seconds."""
+        """``lease``: the length of this worker's leases, in seconds."""
         self._lease = lease
-        self._ranges: list[_Range] = []  # the next one is the last
+        self._ranges: list[_Range] = []  # a stack: the last range is scanned next
 
     @property
     def is_under_way(self) -> bool:
-        """Whether there are more jobs behind the last slice."""
+        """Whether the current pass has more jobs to check."""
         return bool(self._ranges)
 
     @quarantining_unreadable
     def step(self, *, using: str, now: datetime | None = None) -> int:
-        """Correct the next slice, and return how many rows that were. Locked rows wait for the next walk."""
+        """Correct the next batch, and return how many rows changed. Locked rows wait for the next pass."""
         limit, count = horizon(using, now), 0
         if not self._ranges:
             count += _limits(limit, using, now) + _leases(self._lease, limit, using, now)
             self._ranges = _indexes(using)
         while self._ranges:
-            suspects, behind = self._ranges[-1].look(limit, using)
-            self._ranges[-1:] = behind
+            suspects, remaining = self._ranges[-1].look(limit, using)
+            self._ranges[-1:] = remaining
             count += sum(_jobs(ids, using, now) for ids in batched(suspects, BATCH))
-            if behind:
+            if remaining:
                 break
         if count:
             notify.wake({notify.ANYWHERE}, using=using)
         return count
 
 
-# Each of these functions reads the clock again after it has read its rows. By an earlier reading, a row that
-# was written meanwhile would seem to lie in the future.
+# Each function below reads the clock again after it has read its rows. Compared with an earlier reading, a
+# row that was written meanwhile would seem to lie in the future.
 
 
 def _limits(limit: datetime, using: str, now: datetime | None) -> int:
-    """Move the paces and closings of limits."""
+    """Move back the pace timestamps and closing times of limits."""
     limits = Limit.objects.using(using).only("spent_at", "closed_until").readable()
     count = 0
     for keys in batched(limits.filter(spent_at__gt=limit).values_list("pk", flat=True)[:SLICE], BATCH):
@@ -94,7 +99,7 @@ def _limits(limit: datetime, using: str, now: datetime | None) -> int:
 
 
 def _leases(own: float, limit: datetime, using: str, now: datetime | None) -> int:
-    """Move the leases that end too late, and then the instants at which workers and consumers were seen."""
+    """Move back the leases that end too late, and then ``seen_at`` of workers and consumers."""
     workers = Worker.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
     seen = {row.pk: to_utc(row.seen_at) for row in workers}
     leases = Lease.objects.using(using).only("worker", "lease_seconds", "lease_expires_at").readable()
@@ -111,10 +116,10 @@ def _leases(own: float, limit: datetime, using: str, now: datetime | None) -> in
             for row in rows:
                 del late[row.pk]
                 if (seconds := left(row)) is not None and _ends_later(row, seconds, at):
-                    mine = Lease.objects.using(using).filter(pk=row.pk)
-                    count += mine.update(lease_expires_at=clock.after(at, seconds))
+                    lease = Lease.objects.using(using).filter(pk=row.pk)
+                    count += lease.update(lease_expires_at=clock.after(at, seconds))
     consumers = Consumer.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
-    # A worker's row stays as it is while one of its leases is locked, because the next walk needs it.
+    # A worker's row is not corrected while one of its leases is locked, because the next pass needs the row.
     for model, names in ((Worker, seen.keys() - late.values()), (Consumer, [row.pk for row in consumers])):
         for name in names:
             at = clock.read(using, now)
@@ -126,8 +131,8 @@ def _leases(own: float, limit: datetime, using: str, now: datetime | None) -> in
 def _longest_left(row: Any, *, seen: dict[str, datetime], own: float) -> float | None:
     """Return the most seconds that can be left of a lease; None if that is unknown.
 
-    The length of a worker's lease is stored nowhere, but no more is left than when the worker was last seen.
-    If that worker lives, it gets the time to renew.
+    The length of a worker's lease is not stored, but no more can be left than when the worker was last seen.
+    The result also gives a worker that is still alive enough time to renew the lease.
     """
     if row.lease_seconds is not None:
         return float(row.lease_seconds)
@@ -144,7 +149,7 @@ def _ends_later(row: Any, seconds: float | None, at: datetime) -> bool:
 
 
 def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
-    """Move the due times that count from an enqueue or from the end of an attempt."""
+    """Move back the due times that were computed from an enqueue or from the end of an attempt."""
     jobs, history = Job.objects.using(using), Attempt.objects.using(using)
     with writing(using):
         pending = jobs.filter(pk__in=[*ids, NOBODY], state__in=PENDING)
@@ -160,27 +165,27 @@ def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
             due_at, attempt = to_utc(row.due_at), last.get(row.pk)
             if row.pk in rescheduled or due_at <= limit:
                 continue
-            # A flush's delay is our own, and a flush that comes early does no harm.
+            # A flush job's delay is not the user's choice, and an early flush does no harm.
             if due_at == to_utc(row.enqueued_at) or row.name == FLUSH:
                 due_now.append(row.pk)
             elif attempt and limit < to_utc(attempt.finished_at) <= due_at and not _is_replaced(row, attempt):
                 ahead = to_utc(attempt.finished_at) - at
                 since = row.unroutable_since and min(to_utc(row.unroutable_since), at)
                 count += jobs.filter(pk=row.pk).update(due_at=due_at - ahead, unroutable_since=since)
-                # The attempt moves too, or the next walk would move the job again.
+                # Move the attempt back too, or the next pass would move the job again.
                 history.filter(pk=attempt.pk).update(started_at=F("started_at") - ahead, finished_at=at)
         return count + jobs.filter(pk__in=due_now).update(due_at=at)
 
 
 def _is_replaced(job: Job, last: Attempt) -> bool:
-    """Whether an enqueue may have given a job a new ``run_after`` since, because it has never started."""
+    """Whether the job has never started, so that a replacement may have given it a new ``run_after``."""
     has_started = last.started_at is not None or last.outcome == AttemptOutcome.ABANDONED
     return not has_started and job.unroutable_since is None
 
 
 # Finding the jobs.
 
-# Unlike EXISTS, a planner can't turn this subquery into a join that reads all attempts.
+# Unlike with EXISTS, the planner can't turn this subquery into a join that reads all attempts.
 _SUSPECTS = """
     WITH job (id, due_at, enqueued_at) AS ({jobs})
     SELECT id FROM job
@@ -200,7 +205,7 @@ class _Range(NamedTuple):
     beyond: Q = Q()
 
     def look(self, limit: datetime, using: str) -> tuple[list[UUID], list[Self]]:
-        """Return the jobs of a slice that were written in the future, and the ranges behind a full slice."""
+        """Return the jobs of one batch that were written in the future, and the ranges that remain."""
         connection, columns = connections[using], [each.lstrip("-") for each in self.order]
         order = (by_instant(each) if each == "due_at" else each for each in self.order)
         jobs = self.whole.filter(self.equal, self.beyond).order_by(*order)
@@ -214,7 +219,7 @@ class _Range(NamedTuple):
         return suspects, list(self._behind(ends[0], using)) if ends else []
 
     def _behind(self, end: tuple[Any, ...], using: str) -> Iterator[Self]:
-        """Yield what is behind a job, the nearest last. Joined by OR, it would be read from the start."""
+        """Yield the ranges after a job, the nearest last. One query with OR would read from the start."""
         equal = self.equal
         for place, (by, value) in enumerate(zip(self.order, end, strict=True)):
             column = by.lstrip("-")

@@ -1,4 +1,4 @@
-"""Expire: dispose of leases that lapsed or whose worker died, each once (G2, G6); cancel expired jobs."""
+"""Ends each lease that ran out or whose worker died exactly once (G2, G6), and cancels expired jobs."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, skip_locked, writing
 
-#: How many leases one sweep disposes of at most.
+#: The most leases that one sweep ends.
 SLICE = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpiredLease:
-    """A lease that was disposed of: it had lapsed, or its worker's process was gone.
+    """A lease that was ended because it had run out, or because its worker's process was gone.
 
     ``is_released``: no failure was counted. ``is_cut_off``: a shutdown ended the attempt, and not a crash.
     ``is_handed_back``: a supervisor ended the lease after its worker's clean exit.
@@ -62,20 +62,21 @@ class ExpiredLease:
 
 
 def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the query for what ``expire`` has to do."""
+    """Return the query for the leases that ``expire`` would end."""
     # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
     return [Lease.objects.using(using).expired(at).order_by("lease_expires_at")]
 
 
 def lapsed_attempts(*, using: str) -> list[AttemptKey]:
-    """Return the attempts that ``expire`` comes to next, also those whose rows are locked."""
+    """Return the attempts that ``expire`` would handle next, including those whose rows are locked."""
     [found] = lapsed(clock.statement(using), using)
     return [AttemptKey(*row) for row in found.values_list("pk", "attempt")[:SLICE]]
 
 
 def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the queries for what ``expire_waiting`` has to do."""
-    # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
+    """Return the queries for the jobs that ``expire_waiting`` would cancel."""
+    # PostgreSQL may read all lanes for a query on WAITING alone. Other databases need one query per state,
+    # because their index is ordered within each state.
     return [
         Job.objects.using(using).filter(state__in=states, expires_at__lte=at).order_by("expires_at")
         for states in ([(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)])
@@ -86,10 +87,10 @@ def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
 def expire(
     *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
 ) -> list[ExpiredLease]:
-    """Dispose of up to ``limit`` lapsed leases and return them.
+    """End up to ``limit`` leases that have run out, and return them.
 
-    The attempt is recorded as abandoned and counts as a failure; the job becomes READY, DEAD_LETTERED when
-    its failures are used up, or CANCELLED when that was requested. Needs no handler: the row says it all.
+    The attempt is recorded as abandoned and counts as a failure. The job becomes READY, DEAD_LETTERED if it
+    has no attempts left, or CANCELLED if a cancel was requested. No handler is needed, only the job's row.
     An attempt that a shutdown has cut off is usually released instead. ``jitter`` draws a random number in
     [0, 1).
     """
@@ -112,14 +113,14 @@ def expire_dead(
     using: str,
     now: datetime | None = None,
 ) -> list[ExpiredLease]:
-    """Dispose of up to ``limit`` leases of a worker whose process has ended, lapsed or not; return them.
+    """End up to ``limit`` leases of a worker whose process has ended, run out or not, and return them.
 
     Call this only once the process is known to be gone, which proves that its code has stopped. An attempt is
-    abandoned, as in ``expire``; if the process had ended cleanly (``ordered``) it is released, and no failure
-    counts: a clean exit only leaves the leases of handlers that ignored the request to stop.
+    abandoned, as in ``expire``. If the process ended cleanly (``ordered``), the attempt is released and no
+    failure counts: a clean exit only leaves the leases of handlers that ignored the request to stop.
 
-    Rows that somebody else has locked are skipped, and a statement that the worker had sent may commit
-    after its death. So the caller must repeat this for a while.
+    Locked rows are skipped, and a statement that the worker had sent may commit after its death. So the
+    caller must repeat this call for a while.
     """
     end = _End.STOPPED if ordered else _End.DIED
     return _expire_dead(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
@@ -160,23 +161,23 @@ def _dispose(
     before = _abandoned_before([lease.pk for lease in leases], using)
     expired = []
     history = []
-    back = set()
+    queues_to_wake = set()
     for lease in leases:
         outcome = _outcome(lease, end, abandoned_before=lease.pk in before)
         decision = _decide(lease, outcome, jitter=jitter())
         if _write(lease, decision, end, at=at, using=using):
             expired.append(_expired(lease, decision, end, at))
-            # Record it even without ``started_at``: the handler may have started after the last heartbeat.
+            # Record the attempt even without ``started_at``: the handler may have started since a heartbeat.
             history.append(_attempt(lease, decision, at))
             if decision.hands_back:
-                back.add(lease.queue)
+                queues_to_wake.add(lease.queue)
     failpoint("expire: rows written")
     # A conflict means that somebody inserted an attempt row by hand, which must not stop every sweep.
     Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
     failpoint("expire: history written")
     react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
     trim_attempts([row.key for row in expired], using=using)
-    notify.wake(back, using=using)
+    notify.wake(queues_to_wake, using=using)
     return expired
 
 
@@ -184,7 +185,7 @@ def _dispose(
 def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
     """Cancel up to ``limit`` jobs that have not started in time, READY or WAITING, and return them.
 
-    Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
+    Claims cancel the expired jobs that they find. This function covers the jobs that no claim reaches.
     """
     expired: list[ExpiredJob] = []
     for rows in not_started_in_time(clock.statement(using, now), using):
@@ -192,7 +193,7 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
         if not ids:  # the usual case, which needs no transaction
             continue
         with writing(using):
-            # By primary key alone: MySQL would lock all rows of the index range that it walks.
+            # Lock by primary key only, because MySQL would lock every row of the index range that it scans.
             free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
             still = [job_id for job_id, state in free.values_list("pk", "state") if state in (READY, WAITING)]
             expired += cancel_expired(still, at=clock.read(using, now), using=using)
@@ -205,7 +206,7 @@ def _abandoned_before(job_ids: list[UUID], using: str) -> set[UUID]:
 
 
 def _outcome(lease: Any, end: _End, *, abandoned_before: bool) -> Abandoned | Released:
-    """Return how an attempt has ended that its worker never reported."""
+    """Return the outcome for an attempt that its worker never reported."""
     if lease.cancelled:
         return Released() if end is _End.STOPPED else Abandoned(abandoned_before)
     # Projects rely on max_attempts=1 to keep a handler from starting again after its lease has lapsed.

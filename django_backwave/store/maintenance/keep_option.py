@@ -1,7 +1,7 @@
-"""Prunes the succeeded jobs that say how long they are kept, and their deliveries from an outbox.
+"""Prunes succeeded jobs that have the ``keep`` option, and their outbox deliveries.
 
-They are found by name, so no row or index of another job knows of this. Each leaves an operation without its
-arguments. That answers whoever asks about the job later, or a missing job would be enqueued again.
+The jobs are found by name, so the option adds no column or index to other jobs. Each pruned job leaves an
+operation row without its arguments. Without that row, a missing job would be enqueued again.
 """
 
 from collections import defaultdict
@@ -24,26 +24,26 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.maintenance import retention
 
-#: Seconds for which every job is kept, so that whoever waits or polls for its result can read it.
+#: Every job is kept at least this long, so that a caller that waits or polls for its result can read it.
 AT_LEAST = 60.0
 
-#: A worker's search always covers the jobs whose time ran out in this many seconds: more than two prunes.
+#: Each scan covers all jobs that became prunable within this time, which spans more than two prunes.
 RECENT = 900.0
 
-#: Seconds between two searches at least. A backlog of other rows makes a worker prune each second.
+#: The minimum seconds between two scans. With a backlog of other rows, a worker prunes every second.
 PAUSE = 60.0
 
-#: Seconds for which a key outlasts its job if ``KEEP_DONE`` is None: as long as an outbox delivers.
+#: How long a key outlasts its job if ``KEEP_DONE`` is None: as long as an outbox keeps trying to deliver.
 KEYS_FOR = 7 * 24 * 3600.0
 
 type Past = dict[JobState, datetime]
 
 
 class Search:
-    """One worker's search. No index has the names, so it reads the succeeded jobs in the order of their ends.
+    """One worker's scan for prunable jobs. No index has the names, so it reads by the jobs' finish times.
 
-    It reads all recent ones each time. Of the older ones it reads a part, and goes on there the next time.
-    Among those are parents whose children took long, and jobs that succeeded before they had ``keep``.
+    Each scan reads all recently succeeded jobs, and continues through a part of the older ones. The older
+    jobs include parents whose children took long, and jobs that succeeded before they had ``keep``.
     """
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Search:
         self._began_at: datetime | None = None
 
     def step(self, keeps: Mapping[str, float], *, keep_done: float | None, using: str) -> bool:
-        """Delete a slice, and return whether there may be more. ``keeps`` has the seconds by job name."""
+        """Delete a batch, and return whether there may be more. ``keeps`` has the seconds by job name."""
         if not keeps:
             return False
         at, more = clock.read(using), False
@@ -78,7 +78,7 @@ class Search:
 def prune(
     keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
 ) -> int:
-    """Delete all jobs whose own time is over, slice by slice, and return how many."""
+    """Delete all jobs whose ``keep`` time is over, in batches, and return how many."""
     at, total = clock.read(using), 0
     for keep, names in _by_age(keeps).items():
         delete = partial(_slice, names, keep, keep_done=keep_done, queues=queues, past={}, at=at, using=using)
@@ -109,7 +109,7 @@ def _by_age(keeps: Mapping[str, float]) -> dict[float, list[str]]:
 
 
 def _goes(names: Collection[str], queues: Collection[str], using: str) -> Q:
-    """Return the condition that a job has one of the names, or has delivered such a job, and isn't needed."""
+    """Return the condition that a job has or delivers one of the names, and that nothing references it."""
     # A delivery's argument is the JSON text of its job, so the quotes around the name are escaped.
     spelled = (encode_json(encode_json({"name": name})[1:-1])[1:-1] for name in names)
     carries = Q(*(Contains(as_text("payload"), each) for each in spelled), _connector=Q.OR)
@@ -129,13 +129,13 @@ def _slice(
     at: datetime,
     using: str,
 ) -> tuple[int, bool]:
-    """Return how many jobs were deleted, and whether too many deletes have failed to go on."""
+    """Return how many jobs were deleted, and whether to stop because too many deletes have failed."""
     failures = retention.PruneFailures(None if looks is None else retention.MOST_REFUSALS)
     keys_for = min(KEYS_FOR if keep_done is None else keep_done, retention.LONGEST_KEEP) - keep
-    note = partial(_leave_traces, at=at, keys_until=clock.after(at, keys_for), using=using)
-    end, goes = clock.after(at, -keep), _goes(names, queues, using)
+    before_delete = partial(_leave_traces, at=at, keys_until=clock.after(at, keys_for), using=using)
+    end, condition = clock.after(at, -keep), _goes(names, queues, using)
     count = retention.prune_state(
-        JobState.SUCCEEDED, end, goes, retention.SLICE, past, looks, failures, using, note
+        JobState.SUCCEEDED, end, condition, retention.SLICE, past, looks, failures, using, before_delete
     )
     return count, failures.is_enough
 
@@ -143,7 +143,7 @@ def _slice(
 def _leave_traces(ids: list[UUID], *, at: datetime, keys_until: datetime, using: str) -> None:
     """Record that locked jobs have succeeded, and keep their keys for as long as those of other jobs.
 
-    A key knows which enqueue was the last, so that an earlier one from an outbox can't bring back old work.
+    A key records its latest enqueue, so that an earlier enqueue from an outbox can't bring back old work.
     """
     rows = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
     jobs = list(rows.only("name", "queue", "key", "generation", "enqueued_at").readable())
@@ -159,7 +159,7 @@ def _leave_traces(ids: list[UUID], *, at: datetime, keys_until: datetime, using:
         )
         for job in jobs
     ]
-    # A prepared enqueue has a row already. Its digest must go too: a short secret could be guessed from it.
+    # A prepared enqueue already has a row. Overwrite its digest, from which a short secret could be guessed.
     upsert(Operation, operations, ["digest"], using=using)
     if key_ids := {Key.id_of(job.queue, job.key) for job in jobs if job.key is not None}:
         Key.objects.using(using).filter(pk__in=key_ids, forget_at__lt=keys_until).update(forget_at=keys_until)

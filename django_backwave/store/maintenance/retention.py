@@ -1,4 +1,4 @@
-"""Deletes old jobs, operations, keys and workers, in bounded slices."""
+"""Deletes old jobs, operations, keys and workers, in bounded batches."""
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
@@ -29,26 +29,27 @@ from django_backwave.store.latches.pin_parents import refuse_pinned
 from django_backwave.store.latches.queries import any_of, column_of
 from django_backwave.store.latches.sweep import give_up
 
-#: How many rows one slice of a prune deletes at most.
+#: The most rows that one batch of a prune deletes.
 SLICE = 500
 
 #: Seconds of silence after which a worker's row is dropped.
 WORKER_SILENCE = 24 * 3600.0
 
-#: No job is kept longer than this many seconds, a thousand years: the calendar has a beginning.
+#: A thousand years. Longer retention times are capped, because the cutoff must be a valid date.
 LONGEST_KEEP = 1000 * 365 * 24 * 3600.0
 
-#: Slices of jobs that somebody's rows protect which one prune steps over.
+#: The most batches of jobs that one prune skips because other rows protect them.
 STEPS = 10
 
-#: The old jobs that one statement searches, and the statements that a worker sends for each state. Jobs that
-#: other apps protect are never deleted, and there may be millions.
-WINDOW, LOOKS = 2000, 20
+#: The old jobs that one statement searches, and the statements that a worker sends for each state. The search
+#: is bounded because jobs that other apps protect are never deleted, and there may be millions.
+WINDOW = 2000
+LOOKS = 20
 
-#: How many jobs are tried together where not all of a slice can go.
+#: If deleting a whole batch fails, its jobs are retried in groups of this size.
 PART = 25
 
-#: Seconds that a prune waits for a lock on rows of other apps: less than until anybody looks for a deadlock.
+#: How long a prune waits for a lock on rows of other apps. It gives up before deadlock detection starts.
 LOCK_WAIT = 0.2
 
 #: A prune stops after this many lock timeouts, because its worker can't claim or settle meanwhile.
@@ -66,15 +67,12 @@ _DEAD = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
 @dataclass(slots=True)
 class PruneFailures:
-    """Counts the lock timeouts and refused deletes of one prune.
+    """Counts the lock timeouts and refused deletes of one prune."""
 
-    ``most``: of refusals, None for any number. ``at``: when the job had ended that was tried last.
-    """
-
-    most: int | None
+    most: int | None  # the refusals after which to stop; None for no limit
     waits: int = 0
     refusals: int = 0
-    at: datetime | None = None
+    at: datetime | None = None  # the finish time of the job that was tried last
 
     @property
     def is_enough(self) -> bool:
@@ -82,7 +80,7 @@ class PruneFailures:
         return self.waits >= MOST_WAITS or (self.most is not None and self.refusals >= self.most)
 
     def note(self, error: Exception, tried: list[UUID], using: str) -> None:
-        """Record an error, and of the jobs that were tried, the oldest first."""
+        """Count an error. ``tried``: the jobs whose delete has failed, oldest first."""
         if lock_timed_out(error) or lost_deadlock(error):
             self.waits += 1
         else:
@@ -105,20 +103,20 @@ def prune(
     using: str,
     now: datetime | None = None,
 ) -> int:
-    """Delete up to ``limit`` jobs that ended longer ago than they are kept; return how many.
+    """Delete up to ``limit`` jobs whose retention time is over, and return how many.
 
     ``keep_done`` is for succeeded and cancelled jobs, ``keep_dead`` for dead-lettered and quarantined ones,
-    in seconds; None keeps them forever. Their attempts go in the same transaction, and so does whatever
-    another app's models hang on Job, by its own ``on_delete``; a job that it protects stays. Keys remember
-    how their last job ended. Discarded jobs are kept for the longer of both times.
+    in seconds; None keeps them forever. Discarded jobs are kept for the longer of both times. A job's
+    attempts are deleted in the same transaction. Other apps' foreign keys to Job follow their own
+    ``on_delete``, and a protected job stays. Keys remember how their last job ended.
 
-    ``past`` is how far the prunes before have come, written here for the next one; behind the last old job it
-    begins again. ``looks``: how many times to look for each state, None: until there are enough, or no more.
+    ``past``: the cursor for each state. It is updated in place for the next prune, and is reset after the
+    last old job. ``looks``: the most windows to search per state; None searches until ``limit`` or the end.
     ``spared``: the job names whose succeeded jobs are left to ``keep_option.py``.
     """
     past = {} if past is None else past
     at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
-    free = _unprotected(at, using) & in_queues(queues)
+    deletable = _unprotected(at, using) & in_queues(queues)
     for state, end in _ends(keep_done, keep_dead, at):
         old = Job.objects.using(using).filter(state=state.value, finished_at__lt=end)
         if not old.order_by(by_instant("finished_at")).values_list("state")[:1]:  # ORDER BY forces the index
@@ -126,49 +124,49 @@ def prune(
         if state is not JobState.SUCCEEDED:
             give_up(old.filter(in_queues(queues)), using=using)
         if count < limit and not failures.is_enough:
-            goes = free & _unless_kept(state, keep_dead, spared, at)
-            count += prune_state(state, end, goes, limit - count, past, looks, failures, using)
+            condition = deletable & _unless_kept(state, keep_dead, spared, at)
+            count += prune_state(state, end, condition, limit - count, past, looks, failures, using)
     return count
 
 
 def prune_state(
     state: JobState,
     end: datetime,
-    free: Q,
+    condition: Q,
     limit: int,
     past: dict[JobState, datetime],
     looks: int | None,
     failures: PruneFailures,
     using: str,
-    note: Note = None,
+    before_delete: Note = None,
 ) -> int:
-    """Go through the old jobs of a state, a window at a time, until enough of them are deleted."""
+    """Delete up to ``limit`` matching jobs of one state that ended before ``end``, a window at a time."""
     count = 0
     kept: list[UUID] = []
     for _ in repeat(None) if looks is None else range(looks):
         old = Q(state=state.value, finished_at__lt=end)
         if state in past:
             old &= Q(finished_at__gt=past[state])
-        reach = _reach(old, using)
-        window = old if reach is None else old & Q(finished_at__lte=reach)
-        count += _delete_slice(window & free, limit - count, kept, failures, note, using=using)
+        window_end = _reach(old, using)
+        window = old if window_end is None else old & Q(finished_at__lte=window_end)
+        count += _delete_slice(window & condition, limit - count, kept, failures, before_delete, using=using)
         if failures.is_enough:
             if failures.at is not None:
                 past[state] = to_utc(failures.at)
             break
         if count == limit:
             break
-        if reach is None:
+        if window_end is None:
             past.pop(state, None)
             break
-        past[state] = reach
+        past[state] = window_end
         if len(kept) >= STEPS * limit:
             break
     return count
 
 
 def _reach(old: Q, using: str) -> datetime | None:
-    """Return when the last job of the first window ended, None if the old ones end before."""
+    """Return the finish time of the last job in the first window, or None if the window is not full."""
     ends = Job.objects.using(using).filter(old).order_by(by_instant("finished_at"))
     last = ends.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW]
     return next((to_utc(at) for at in last if at is not None), None)
@@ -183,28 +181,28 @@ def prunable(
     using: str,
     now: datetime | None = None,
 ) -> int:
-    """Return how many jobs ``prune`` would delete gradually."""
+    """Return how many jobs repeated calls of ``prune`` would delete."""
     jobs = Job.objects.using(using).filter(in_queues(queues))
     olds = _old(keep_done, keep_dead, spared, clock.read(using, now), using)
     return sum(jobs.filter(old).count() for old in olds)
 
 
 def in_queues(queues: Collection[str]) -> Q:
-    """Return the condition that a job or key is in one of these queues; none means any."""
+    """Return the condition that a job or key is in one of these queues. An empty list matches all."""
     return Q(queue__in=queues) if queues else Q()
 
 
 def _old(
     keep_done: float | None, keep_dead: float | None, spared: Collection[str], at: datetime, using: str
 ) -> Iterator[Q]:
-    """Yield what is old and can go, one state at a time."""
+    """Yield, for each state, the condition that a job is old and can be deleted."""
     free = _unprotected(at, using)
     for state, end in _ends(keep_done, keep_dead, at):
         yield Q(state=state.value, finished_at__lt=end) & free & _unless_kept(state, keep_dead, spared, at)
 
 
 def _unless_kept(state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime) -> Q:
-    """Return the condition that a job has no time of its own. A discard doesn't shorten a dead letter's."""
+    """Return the condition that no other retention applies: ``keep``, or ``keep_dead`` if discarded."""
     if state is JobState.SUCCEEDED and spared:
         return ~Q(name__in=spared)
     if state is not JobState.CANCELLED:
@@ -217,14 +215,14 @@ def _unless_kept(state: JobState, keep_dead: float | None, spared: Collection[st
 def _ends(
     keep_done: float | None, keep_dead: float | None, at: datetime
 ) -> Iterator[tuple[JobState, datetime]]:
-    """Yield until when jobs are old, one state at a time: so the index gives the oldest without a sort."""
+    """Yield each state with its cutoff time. A query for one state gets the oldest jobs without a sort."""
     for states, keep in ((_DONE, keep_done), (_DEAD, keep_dead)):
         for state in states if keep is not None else ():
             yield state, clock.after(at, -min(keep or 0.0, LONGEST_KEEP))
 
 
 def _unprotected(at: datetime, using: str) -> Q:
-    """Return the condition that a job is ``unneeded``, and no prepared enqueue may ask how it has ended."""
+    """Return the condition that a job is unreferenced, and no prepared enqueue may ask how it ended."""
     remembered = Operation.objects.using(using).filter(deadline__gt=clock.after(at, -REMEMBERED))
     return ~Q(Exists(remembered.filter(pk=OuterRef("pk")))) & unneeded(using)
 
@@ -237,7 +235,7 @@ def unneeded(using: str) -> Q:
         .alias(state=column_of("child_id"))
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
-    # PostgreSQL takes a plain IS NULL for rare, and would then check and sort all old jobs.
+    # PostgreSQL estimates a plain IS NULL as rare, and would then check and sort all old jobs.
     free = ~Q(Exact(Case(When(IsNull(any_of(needed, "parent_id"), True), then=0), default=1), 1))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
@@ -247,17 +245,17 @@ def unneeded(using: str) -> Q:
 
 
 def _delete_slice(
-    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, note: Note, *, using: str
+    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, before_delete: Note, *, using: str
 ) -> int:
     """Delete the oldest jobs, and skip those that other rows protect.
 
-    That is written to ``kept``: to find it out, each job is tried.
+    Only a failed delete shows that a job is protected. Tried jobs are added to ``kept``, and not tried again.
     """
     count = 0
     for _ in range(STEPS):
         wanted = limit - count
         ended = Job.objects.using(using).filter(old).exclude(pk__in=kept).order_by("finished_at")[:wanted]
-        ids, deleted = _delete_ended(ended, old, failures, note, using)
+        ids, deleted = _delete_ended(ended, old, failures, before_delete, using)
         count += deleted
         if deleted == wanted or len(ids) < wanted:
             break
@@ -266,14 +264,16 @@ def _delete_slice(
 
 
 def _delete_ended(
-    ended: QuerySet[Job], old: Q, failures: PruneFailures, note: Note, using: str
+    ended: QuerySet[Job], old: Q, failures: PruneFailures, before_delete: Note, using: str
 ) -> tuple[list[UUID], int]:
-    """Delete jobs that nobody has locked; return these, and how many of them could go.
+    """Lock and delete the jobs that are not locked; return their ids, and how many were deleted.
 
-    Django may refuse it, for RESTRICT or through more rows. Or a foreign key forbids it of which this process
-    knows nothing: of an app that is not installed here, or not any more. PostgreSQL and SQLite say so at
-    COMMIT, and not of which job. Or somebody has locked a row of another app that hangs on one of them: to
-    wait for that would hold up others, and close circles.
+    If the delete fails, it is retried in smaller groups. It can fail for these reasons:
+
+    - Django refuses it, because of RESTRICT or of a protection further along a cascade.
+    - A foreign key of an app that is not installed here forbids it. PostgreSQL and SQLite report that only at
+      COMMIT, and without naming the job.
+    - Another app's row that refers to a job is locked. Waiting would block others, and could deadlock.
     """
     ids: list[UUID] = []
     if failures.is_enough:
@@ -286,12 +286,12 @@ def _delete_ended(
             if not leaving:
                 return ids, 0
             with lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
-                if note is not None:
-                    note(leaving)
+                if before_delete is not None:
+                    before_delete(leaving)
                 return ids, _delete_these(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
-        # InnoDB finds a deadlock before any timeout. Two prunes can have one: a DELETE may walk a small
-        # table, and wait for the other's rows. A caller's transaction is lost then, and must be told.
+        # InnoDB detects a deadlock before any timeout. Two prunes can deadlock, because a DELETE may scan a
+        # small table and wait for the other's rows. That aborts a caller's transaction, so then re-raise.
         gave_way = lock_timed_out(error) or (lost_deadlock(error) and not needs_commit(connections[using]))
         if not (isinstance(error, IntegrityError) or gave_way):
             raise
@@ -300,23 +300,24 @@ def _delete_ended(
         parts = batched(ids, size) if len(ids) > 1 else ()
         some = Job.objects.using(using).filter(old).order_by("finished_at")
         return ids, sum(
-            _delete_ended(some.filter(pk__in=part), old, failures, note, using)[1] for part in parts
+            _delete_ended(some.filter(pk__in=part), old, failures, before_delete, using)[1] for part in parts
         )
 
 
 def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
     refuse_pinned(ids, using=using)
-    # State and age again: where rows cannot be locked, one may have been requeued meanwhile.
+    # Check state and age again: on a database without row locks, a job may have been requeued meanwhile.
     jobs = Job.objects.using(using).filter(old, pk__in=ids).only("pk")
-    count = jobs.delete()[1].get(Job._meta.label, 0)  # what hangs on them first
+    count = jobs.delete()[1].get(Job._meta.label, 0)  # Django deletes the dependent rows first
     failpoint("prune: jobs deleted")
     return count
 
 
 def note_early_prune(keep: float, *, queues: Collection[str], using: str, now: datetime) -> None:
-    """Record that jobs will go sooner than the settings say, so that a missing one proves nothing.
+    """Record that jobs are pruned earlier than the settings say, so a missing job may have been enqueued.
 
-    The record has the latest deadline of a plain enqueue whose job may go, and is kept as long as that.
+    The record gets the latest deadline of any plain enqueue whose job may be pruned, and is kept as long as
+    an operation with that deadline.
     """
     if keep < DEADLINE + REMEMBERED:
         deadline = clock.after(now, DEADLINE - keep)
@@ -353,7 +354,7 @@ def forget(
     """Delete up to ``limit`` keys of which no job is left and whose window is over; return how many."""
     at = clock.read(using, now)
     count = 0
-    # One state at a time: so the index gives those whose windows ended first without a sort.
+    # Query one state at a time, so that the index returns the keys in order of ``forget_at`` without a sort.
     for state in sorted(TERMINAL):
         if count < limit:
             over = Q(settled_as=state.value, forget_at__lte=at) & in_queues(queues)
@@ -364,22 +365,22 @@ def forget(
 def forget_idle(
     idle_for: float, *, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
-    """Delete all keys, slice by slice, that nobody has asked for in this many seconds; return how many.
+    """Delete all keys that no enqueue has used for ``idle_for`` seconds, in batches; return how many.
 
-    Of these, too, no job must be left, and a window that has an end must be over.
+    As in ``prune_keys``, a key must have no jobs left. If its window has an end, that must have passed.
     """
     idle = _idle(idle_for, clock.read(using, now)) & in_queues(queues)
     count, rest = 0, Q()
-    # From one id to the next: an index on the last use would have to be written at each enqueue.
-    while slice := _forget(idle & rest, "pk", SLICE, using):
-        count, rest = count + len(slice), Q(pk__gt=slice[-1])
+    # Page by id, because an index on the last use would have to be written at each enqueue.
+    while ids := _forget(idle & rest, "pk", SLICE, using):
+        count, rest = count + len(ids), Q(pk__gt=ids[-1])
     return count
 
 
 def forgettable(
     *, idle_for: float | None = None, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
-    """Return how many keys ``forget``, and ``forget_idle`` if a time is given, would delete."""
+    """Return how many keys ``prune_keys``, and ``prune_idle_keys`` if ``idle_for`` is given, would delete."""
     at = clock.read(using, now)
     old = Q(settled_as__isnull=False, forget_at__lte=at)
     if idle_for is not None:
@@ -393,7 +394,7 @@ def _idle(idle_for: float, at: datetime) -> Q:
 
 
 def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
-    """Delete the first keys that are old, pass over those that somebody holds; return their ids."""
+    """Delete up to ``limit`` matching keys without jobs, skipping locked ones, and return their ids."""
     keys = _without_jobs(old, using).only("pk").readable().order_by(order)
     if not keys.values_list("pk")[:1]:  # the usual case, which needs no transaction
         return []
@@ -406,7 +407,7 @@ def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
 
 
 def _delete_keys(ids: list[UUID], using: str) -> None:
-    # One by one on MySQL: for several it may walk a small table, and waits for every locked row on its way.
+    # On MySQL, delete one by one: for several ids it may scan a small table, and wait for every locked row.
     size = 1 if connections[using].vendor == "mysql" else len(ids)
     for batch in batched(ids, size):
         Key.objects.using(using).filter(pk__in=batch).delete()

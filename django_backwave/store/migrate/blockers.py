@@ -1,4 +1,4 @@
-"""Names the session that a migration waits for."""
+"""Finds and describes the database session that blocks a migration."""
 
 from contextlib import suppress
 from typing import NamedTuple
@@ -10,7 +10,7 @@ from django_backwave.store.database.locking import is_postgres
 
 
 class Session(NamedTuple):
-    """A session of the database server. What the server hides from our user is None."""
+    """A session of the database server. Fields that the database user may not see are None."""
 
     id: int
     user: str | None
@@ -20,9 +20,9 @@ class Session(NamedTuple):
     certain: bool  # False where the server doesn't say who holds the lock
 
 
-# Transactions younger than a second are left out: those are workers and requests at their usual work.
-# Another user's transaction may hide its age. It then ranks above those that only waited behind our own try.
-# An index is not held up by a reader's lock, but by every old snapshot in the database.
+# Transactions younger than a second are left out, because they are the normal work of workers and requests.
+# The age of another user's transaction may be hidden. It then ranks above those that only waited behind the
+# migration. An index build is not blocked by a reader's lock, but by every old snapshot in the database.
 _POSTGRES = """
     SELECT a.pid, a.usename::text,
            COALESCE(NULLIF(a.application_name, ''), NULLIF(a.backend_type, 'client backend')),
@@ -62,7 +62,7 @@ _MYSQL_OLDEST = f"""
 def blocker(table: str, *, index: bool, using: str) -> Session | None:
     """Return the oldest session that holds up a change of a table, or the build of an ``index`` on it."""
     for sql in [_POSTGRES] if is_postgres(using) else [_MYSQL_HOLDER, _MYSQL_OLDEST]:
-        # Our user may lack the right to look.
+        # The database user may lack the privilege to read these views.
         with suppress(DatabaseError), connections[using].cursor() as cursor:
             cursor.execute(sql, {"table": table, "index": index})
             if row := cursor.fetchone():
@@ -71,7 +71,7 @@ def blocker(table: str, *, index: bool, using: str) -> Session | None:
 
 
 def describe(session: Session | None) -> str:
-    """Return a session as the end of a sentence."""
+    """Describe a session in words that can end a sentence."""
     if session is None:
         return "a session that the server does not name"
     facts = [

@@ -1,4 +1,4 @@
-"""Explains why a project's data migration fails that enqueues before this app's migrations have run."""
+"""Explains the error of a project's data migration that enqueues before this app's tables are migrated."""
 
 import pkgutil
 from collections.abc import Callable
@@ -12,21 +12,21 @@ from django_backwave.store.database.errors import is_missing_from_schema
 
 def explain(*, migrated: str) -> None:
     """Until ``stop_explaining``, add the remedy to an error about a table or a column of this app."""
-    stop_explaining(migrated=migrated)  # a run that has failed didn't
+    stop_explaining(migrated=migrated)  # an earlier run that failed has left its wrappers in place
     for connection in _connections(migrated):
-        # At the front, because Django removes the last wrapper.
+        # Insert at the front, because Django removes the last wrapper when an ``execute_wrapper()`` ends.
         connection.execute_wrappers.insert(0, _Explainer(is_migrated=connection.alias == migrated))
 
 
 def stop_explaining(*, migrated: str) -> None:
-    """Remove what ``explain`` has added to this thread's connections."""
+    """Remove the wrappers that ``start_explaining`` has added to this thread's connections."""
     for connection in _connections(migrated):
         wrappers = connection.execute_wrappers
         wrappers[:] = [each for each in wrappers if not isinstance(each, _Explainer)]
 
 
 def _connections(migrated: str) -> set[Any]:
-    """The jobs may be in another database, whose connection the system checks have made by now."""
+    """Return all initialized connections too: the system checks have made the one for the jobs' database."""
     return {connections[migrated], *connections.all(initialized_only=True)}
 
 
@@ -40,8 +40,8 @@ class _Explainer:
         except DatabaseError as error:
             remedy = self._remedy(context["connection"].alias)
             # On SQLite, Django raises a second error while it leaves the migration, and prints that last.
-            follows_ours = remedy in getattr(error.__cause__, "__notes__", ())
-            if follows_ours or ("django_backwave_" in str(sql) and is_missing_from_schema(error)):
+            is_follow_up = remedy in getattr(error.__cause__, "__notes__", ())
+            if is_follow_up or ("django_backwave_" in str(sql) and is_missing_from_schema(error)):
                 error.add_note(remedy)
             raise
 

@@ -1,7 +1,7 @@
-"""Makes ``migrate`` apply all our migrations before a project's data migration that may enqueue.
+"""Makes ``migrate`` apply all of this app's migrations before a project's data migration that may enqueue.
 
-Such a migration depends on what was our latest when it was written, but enqueues with today's code. Under
-Celery it has no dependency on ours at all, because its ``delay()`` once needed no table.
+Such a migration depends on the BackWave migration that was the latest when it was written, but enqueues with
+today's code. Under Celery it has no such dependency at all, because its ``delay()`` once needed no table.
 
 The dependencies exist only for one run. ``run_before`` would make each older database's history inconsistent.
 """
@@ -49,7 +49,7 @@ def _may_enqueue(migration: Migration) -> bool:
 def _applying_executor() -> MigrationExecutor | None:
     """Return the executor of the running ``migrate``, or None if that only fakes its migrations.
 
-    ``pre_migrate`` is told neither, so this looks at the command's own variables.
+    ``pre_migrate`` gets neither the executor nor ``--fake``, so this reads the command's local variables.
     """
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code.co_name == "handle":

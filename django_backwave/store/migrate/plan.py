@@ -1,4 +1,4 @@
-"""Makes ``migrate`` send the statements of our migrations through ``Sender``.
+"""Makes ``migrate`` send the statements of this app's migrations through ``StatementSender``.
 
 The files of released migrations never change, so this works on the objects that ``migrate`` is about to run.
 """
@@ -20,8 +20,8 @@ from django_backwave.store.migrate.statements import Sender
 def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]) -> None:
     """Prepare the migrations of this app that a plan applies. ``report`` gets a line for each delay.
 
-    Django's own way stays for a new installation, whose tables nobody uses yet; on SQLite, where readers
-    block nobody; and inside a transaction, which would keep each lock while it waits for the next.
+    Migrations run unchanged in three cases: for a new installation, whose tables nobody uses yet; on SQLite,
+    where readers block nobody; and in a transaction, which would keep each lock while it waits for the next.
     """
     ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
     if not has_row_locks(using) or needs_commit(connections[using]):
@@ -38,7 +38,7 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
 def _was_begun(first: Migration, using: str) -> bool:
     """Whether an interrupted run left tables of the first migration, as it does on MariaDB and MySQL.
 
-    Tables with other columns are not its work. To skip them would record a schema that isn't there.
+    Tables with other columns don't count. Skipping their creation would record a schema that doesn't exist.
     """
     connection = connections[using]
     if connection.features.can_rollback_ddl:
@@ -61,7 +61,7 @@ def _apply(
 ) -> ProjectState:
     with editor.connection.execute_wrapper(sender):
         state = type(migration).apply(migration, state, editor)
-        # The editor would send these later, past the wrapper.
+        # The editor would send its deferred statements later, when the wrapper is no longer installed.
         while editor.deferred_sql:
             editor.execute(editor.deferred_sql.pop(0), None)
     return state

@@ -1,7 +1,7 @@
-"""Sends the statements of a migration so that nobody waits long behind them.
+"""Sends the statements of a migration so that they don't block other sessions for long.
 
 While an ``ALTER TABLE`` waits for its lock, every later statement on that table waits behind it. So it waits
-only briefly, and is sent again after a pause. A migration that gives up is left half done, and the next run
+only briefly, and is retried after a pause. A migration that gives up is left half done, and the next run
 skips what exists already.
 """
 
@@ -28,14 +28,16 @@ from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.database.transactions import is_pooled
 from django_backwave.store.migrate.blockers import blocker, describe, remedy
 
-#: Seconds for which a statement waits for its lock. PostgreSQL ends an autovacuum that is in the way only
-#: after one second; MySQL takes whole seconds.
-POSTGRES_WAIT, MYSQL_WAIT = 1.2, 1
+#: How long a statement waits for its lock. PostgreSQL cancels a blocking autovacuum only after one second,
+#: and MySQL accepts only whole seconds.
+POSTGRES_WAIT = 1.2
+MYSQL_WAIT = 1
 
-#: Seconds between two tries. They double, so that a long backup costs the others little.
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 10.0
+#: Seconds between two tries. The pause doubles, so that retries during a long backup rarely block others.
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 10.0
 
-#: PostgreSQL takes no longer timeout than this many milliseconds.
+#: The largest timeout that PostgreSQL accepts.
 _MOST_MILLIS = 2**31 - 1
 
 _CHANGE = re.compile(r"(?P<verb>CREATE TABLE|ALTER TABLE|ALTER INDEX|CREATE .*? ON) [\"`](?P<table>\w+)")
@@ -60,7 +62,7 @@ class Sender:
     def __call__(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Mapping[str, Any]
     ) -> Any:
-        """Send a statement; one that changes no table is sent as it is."""
+        """Send a statement. A statement that changes no table is passed through unchanged."""
         change = _CHANGE.match(sql)
         if not change or needs_commit(connections[self._using]):
             return execute(sql, params, many, context)
@@ -85,7 +87,7 @@ class Sender:
         return None
 
     def _keep_trying(self, send: Callable[[str], None], sql: str, table: str) -> None:
-        """Send a statement until it gets its lock. Only waits count, not the time in which it works."""
+        """Retry a statement until it gets its lock. Only waiting counts towards the timeout, not working."""
         postgres = is_postgres(self._using)
         wait = POSTGRES_WAIT if postgres else MYSQL_WAIT
         left, pause = self._timeout, FIRST_PAUSE
@@ -101,14 +103,14 @@ class Sender:
                 if left <= 0:
                     raise self._gave_up(table, index=False) from error
             session = blocker(table, index=False, using=self._using)
-            if (its_id := session and session.id) not in named:
-                named.add(its_id)
+            if (session_id := session and session.id) not in named:
+                named.add(session_id)
                 self._report(f"Table {table} is in use by {describe(session)}. Trying again.")
             time.sleep(min(pause, left))
             left, pause = left - pause, min(2 * pause, LONGEST_PAUSE)
 
     def _build_index(self, send: Callable[[str], None], sql: str, name: str, table: str) -> None:
-        """Build an index of PostgreSQL's. Nobody waits behind this, so it has one long try."""
+        """Build a PostgreSQL index concurrently. That blocks no other session, so there is one long try."""
         if session := blocker(table, index=True, using=self._using):
             self._report(f"Index {name} waits for {describe(session)}. That blocks nobody.")
         limits = {"lock_timeout": min(_MOST_MILLIS, round(self._timeout * 1000) or 1), "statement_timeout": 0}
@@ -141,7 +143,7 @@ class Sender:
 
 
 def _drop_if_invalid(name: str, table: str, using: str) -> None:
-    """Drop what an interrupted build has left of an index."""
+    """Drop the invalid index that an interrupted build has left."""
     with connections[using].cursor() as cursor:
 
         def invalid() -> Any:
@@ -152,7 +154,7 @@ def _drop_if_invalid(name: str, table: str, using: str) -> None:
             try:
                 cursor.execute(f"DROP INDEX CONCURRENTLY {row[0]}")
             except InternalError:
-                # The server goes on with the build of a killed client. The drop fails if that one succeeds.
+                # The server continues the build of a killed client. If that build succeeds, the drop fails.
                 if invalid():
                     raise
 
@@ -163,7 +165,7 @@ def _was_blocked(error: DatabaseError) -> bool:
 
 @contextmanager
 def _postgres_briefly(using: str) -> Iterator[None]:
-    # Local to a transaction: the session may belong to a pooler.
+    # SET LOCAL limits the settings to this transaction, because the session may belong to a pooler.
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
         cursor.execute(f"SET LOCAL lock_timeout = {round(POSTGRES_WAIT * 1000):d}")
         cursor.execute("SET LOCAL statement_timeout = 0")
@@ -191,7 +193,7 @@ def _session(settings: Mapping[str, int], using: str) -> Iterator[None]:
     try:
         yield
     finally:
-        # If the connection is lost, the error that says so is on its way already.
+        # If the connection is lost, that error is already propagating, so don't raise another.
         with suppress(DatabaseError, InterfaceError), connections[using].cursor() as cursor:
             for name, value in before.items():
                 cursor.execute(f"SET SESSION {name} = {value!r}")

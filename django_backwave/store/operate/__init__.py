@@ -1,1 +1,1 @@
-"""The writes of operators on jobs, queues, names and limits. ``operations/`` checks what they have typed."""
+"""Writes operators' changes to jobs, queues, names and limits. ``operations/`` validates their input."""

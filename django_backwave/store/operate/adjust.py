@@ -32,7 +32,7 @@ def reschedule(
         values = {"due_at": to_utc(due_at), "first_due_at": None}
         states = _adjust("reschedule", ids, values, when, actor=actor, using=using, now=now)
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
-        # Lanes hold only jobs that are due. A claim puts them back then.
+        # Lanes hold only due jobs, so make these READY. A claim returns them to their lanes once due.
         Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
 
@@ -40,7 +40,7 @@ def reschedule(
 def run_now(
     job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
-    """Reschedule jobs to now. They no longer wait for their parents, but none overtakes in a sequence."""
+    """Make jobs due now, without waiting for their parents. A job still waits for its turn in a sequence."""
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
         behind = _behind_in_sequence(ids, using, now)
@@ -68,10 +68,10 @@ def change(
     using: str,
     now: datetime | None = None,
 ) -> dict[UUID, ChangeResult]:
-    """Give READY and WAITING jobs another priority, another queue, or both; else as ``reschedule``.
+    """Change the priority, the queue or both of READY and WAITING jobs; return the result for each.
 
-    The queue of a job with a key stays, because the key names work of that queue: such a job is left as it
-    is.
+    A job with a key can't move to another queue, because keys are unique per queue. Such a job is left
+    unchanged. Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
     values = {name: value for name, value in (("priority", priority), ("queue", queue)) if value is not None}
     if not values:
@@ -80,8 +80,8 @@ def change(
     keyed = set() if queue is None else _keyed(ids, queue, using)
     free = [job_id for job_id in ids if job_id not in keyed]
     with locks.of_jobs(free, using=using):
-        told = "changed" if priority is None else f"changed to priority {priority}"
-        states = _adjust("change", free, values, told, queue=queue or "", actor=actor, using=using, now=now)
+        text = "changed" if priority is None else f"changed to priority {priority}"
+        states = _adjust("change", free, values, text, queue=queue or "", actor=actor, using=using, now=now)
     results = {job_id: _result(ChangeResult, "CHANGED", state) for job_id, state in states.items()}
     return results | dict.fromkeys(keyed, ChangeResult.KEYED)
 
@@ -90,18 +90,18 @@ def _adjust(
     verb: str,
     job_ids: Iterable[UUID],
     values: dict[str, Any],
-    told: str,
+    result_text: str,
     *,
     queue: str = "",
     actor: str,
     using: str,
     now: datetime | None,
 ) -> dict[UUID, int]:
-    """Write these values where a job waits to run, and record it; return the state of each before."""
+    """Write these values to the jobs that are pending, and record that; return each job's previous state."""
     states = locked_states(job_ids, using)
     Job.objects.using(using).filter(pk__in=states, state__in=PENDING).update(**values)
     failpoint("adjust: rows written")
-    done = {job_id: told for job_id, state in states.items() if state in PENDING}
+    done = {job_id: result_text for job_id, state in states.items() if state in PENDING}
     if "due_at" in values:
         add_ons.call("rescheduled", list(done), values["due_at"], using=using)
     if done:
@@ -111,7 +111,7 @@ def _adjust(
 
 
 def _keyed(job_ids: list[UUID], queue: str, using: str) -> set[UUID]:
-    """Return those of the jobs that have a key and are of another queue."""
+    """Return the jobs that have a key and are not in ``queue``."""
     jobs = Job.objects.using(using).filter(pk__in=job_ids, key__isnull=False).exclude(queue=queue)
     return set(jobs.values_list("pk", flat=True))
 

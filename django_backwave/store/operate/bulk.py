@@ -1,9 +1,9 @@
-"""Cancel, requeue and discard everything that a filter matches, a slice at a time.
+"""Cancels, requeues or discards all jobs that match a filter, in batches.
 
-A cancel walks from the newest job to the oldest by id. The others walk from the last end to the first, so
-unfinished and succeeded jobs are never in their way. Each meets a job once, and leaves alone what is enqueued
-or ends meanwhile. Each step looks at a bounded number of rows. Each transaction changes at most ``SLICE``
-jobs, and checks the filter again under their locks. A requeue never takes a job that was discarded.
+A cancel scans by id, from the newest job to the oldest. A requeue and a discard scan by finish time, latest
+first, so they never read unfinished or succeeded jobs. Each scan visits a job once, and ignores jobs that are
+enqueued or end meanwhile. Each step reads a bounded number of rows. Each transaction changes at most
+``BATCH_SIZE`` jobs, and checks the filter again under their locks. A requeue skips discarded jobs.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -31,13 +31,17 @@ from django_backwave.store.latches.descendants import CANCELLED_BY_PARENT
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.discard import discard
 
-#: How many jobs one step changes, and how many rows it looks at, at most.
-SLICE, WINDOW = 1000, 20_000
+#: The most jobs that one step changes.
+SLICE = 1000
 
-#: How far a count goes: this many jobs, in so many windows.
-MOST_COUNTED, MOST_WINDOWS = 10_000, 25
+#: The most rows that one step reads.
+WINDOW = 20_000
 
-#: How many of the jobs a count names.
+#: A count stops after this many matching jobs, or after this many windows.
+MOST_COUNTED = 10_000
+MOST_WINDOWS = 25
+
+#: The most job ids that a count returns as examples.
 EXAMPLES = 10
 
 type Sieve = Callable[[list[UUID]], list[UUID]]
@@ -53,18 +57,18 @@ class Slice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Count:
-    """How many jobs match; ``exact`` is false if there may be more, for counting ended at its bound."""
+    """How many jobs match. ``exact`` is False if counting stopped at its bound, so that there may be more."""
 
     number: int
     exact: bool
     examples: tuple[UUID, ...] = field(default=(), compare=False)
-    keyed: tuple[UUID, ...] = field(default=(), compare=False)  # those with a key, if that was asked for
+    keyed: tuple[UUID, ...] = field(default=(), compare=False)  # the matching jobs with a key, if requested
 
 
 def cancel_step(
     matching: Q, *, before: UUID | None = None, only: Sieve = list, actor: str = "", using: str
 ) -> Slice:
-    """Cancel a slice of the unfinished jobs below an id that match, and that ``only`` lets through."""
+    """Cancel a batch of matching unfinished jobs with an id below ``before``. ``only`` filters the ids."""
     where = matching & CANCELLABLE
     return _step(lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using)
 
@@ -80,7 +84,7 @@ def requeue_step(
     actor: str = "",
     using: str,
 ) -> Slice:
-    """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
+    """Requeue a batch of the matching jobs that may be requeued. ``state`` restricts them to one state."""
     requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
     matching &= ~DISCARDED
     if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
@@ -107,7 +111,7 @@ def discard_step(
     actor: str = "",
     using: str,
 ) -> Slice:
-    """Discard a slice of the jobs that match and were given up. ``state``: look only at this one."""
+    """Discard a batch of the matching dead letters. ``state`` restricts them to one state."""
     ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
     results: dict[UUID, Enum] = {}
     for batch in batched(ids, SLICE):
@@ -122,10 +126,10 @@ def _only(state: JobState | None, among: Collection[JobState]) -> list[JobState]
 def _last_ended(
     matching: Q, states: list[JobState], before: UUID | None, using: str
 ) -> tuple[list[UUID], UUID | None]:
-    """Return a slice of the matching jobs that ended before a bookmark, and the next bookmark."""
+    """Return a batch of the matching jobs that ended before a bookmark, and the next bookmark."""
     parts, end = next(_ended_windows(states, _instant(before), using))
     parts = [part.filter(matching) for part in parts]
-    # Jobs that ended at the same instant belong to one step: the bookmark could not tell them apart.
+    # Jobs with the same finish time go into the same step, because the bookmark can't tell them apart.
     if (full := _nth_end(parts, SLICE)) is not None:
         parts, end = [part.filter(finished_at__gte=full) for part in parts], full
     ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
@@ -144,8 +148,8 @@ def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
 
 
 def _related(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
-    theirs = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, SLICE))
-    return {id for some in theirs for id in some.values_list(other, flat=True)}
+    batches = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, SLICE))
+    return {id for batch in batches for id in batch.values_list(other, flat=True)}
 
 
 def _among(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
@@ -163,9 +167,9 @@ def _yet_to_requeue(
 
 
 def _cancelled_in_sequences(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
-    """Return the cancelled ``jobs`` of the sequences that these will rejoin, the oldest first.
+    """Return the cancelled ``jobs`` that share a sequence with a cancelled job in ``ids``, oldest first.
 
-    Each goes to the end of its sequence, so a walk from the newest would reverse their order.
+    A requeued job goes to the end of its sequence, so requeueing the newest first would reverse their order.
     """
     cancelled = jobs.filter(state=CANCELLED, sequence__isnull=False)
     found = (cancelled.filter(pk__in=batch) for batch in batched(ids, SLICE))
@@ -175,9 +179,9 @@ def _cancelled_in_sequences(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
 
 
 def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
-    """Return those of the ``jobs`` that must be requeued before these, the oldest first.
+    """Return the ancestors among ``jobs`` that must be requeued before ``ids``, oldest first.
 
-    A child with "run_anyway" that went first would be free to start until its parent's slice.
+    A child with "run_anyway" that was requeued first could start before its parent's batch is requeued.
     """
     latches = Latch.objects.using(jobs.db).filter(if_failed=IfFailed.RUN_ANYWAY)
     found, level = set[UUID](), set(ids)
@@ -188,7 +192,7 @@ def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
 
 
 def requeue_start(*, using: str) -> UUID:
-    """Return the ``before`` that takes in all jobs that have ended by now, and no later ones."""
+    """Return the ``before`` bookmark that covers all jobs that have ended by now, and no later ones."""
     last = _nth_end(_ended(sorted(REQUEUEABLE), using), 1) or clock.read(using)
     return _bookmark(last + _MICROSECOND)
 
@@ -196,24 +200,24 @@ def requeue_start(*, using: str) -> UUID:
 CANCELLABLE = Q(state__in=sorted(UNFINISHED))
 REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
 
-#: A job that was cancelled on its own account, or has expired. A parent's requeue doesn't bring it back.
+#: Matches jobs that were cancelled directly, or have expired. A parent's requeue doesn't restore them.
 STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
 
 
 def count(matching: Q, *, using: str) -> Count:
-    """Count the jobs that match, from the newest on, as far as the bounds let it."""
+    """Count the matching jobs, newest first, up to ``MAX_COUNTED``."""
     return _count(matching, (([window.order_by("-pk")], end) for window, end in _windows(None, using)))
 
 
 def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
-    """Count the jobs that match and may be requeued, as far as the bounds let it."""
+    """Count the matching jobs that may be requeued, up to ``MAX_COUNTED``."""
     return _count(
         matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using), with_keyed=True
     )
 
 
 def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
-    """Count the jobs that match and were given up, as far as the bounds let it."""
+    """Count the matching dead letters, up to ``MAX_COUNTED``."""
     return _count(matching, _ended_windows(_only(state, GIVEN_UP), None, using))
 
 
@@ -272,7 +276,7 @@ def _ended(states: list[JobState], using: str) -> list[QuerySet[Job]]:
 def _ended_windows(
     states: list[JobState], before: datetime | None, using: str
 ) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
-    """Yield the jobs that ended before an instant in windows, each with its earliest end if more follow."""
+    """Yield windows of the jobs that ended before a time, each with its earliest end if more follow."""
     ended = _ended(states, using)
     while True:
         earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
@@ -280,13 +284,14 @@ def _ended_windows(
         ends = [jobs.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW] for jobs in rest]
         before = max((to_utc(at) for each in ends for at in each if at), default=None)
         if before is None:
-            yield [*rest, *(jobs.filter(finished_at=None) for jobs in ended)], None  # ended by hand
+            # The last window also has the jobs that were ended by hand, and so have no finish time.
+            yield [*rest, *(jobs.filter(finished_at=None) for jobs in ended)], None
             return
         yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
 
 
 def _nth_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
-    """Return the nth latest end of all these jobs together; None if there are fewer."""
+    """Return the nth latest finish time across all parts, or None if there are fewer jobs."""
     ends = [to_utc(at) for jobs in parts for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
     return sorted(ends)[-nth] if len(ends) >= nth else None
 
@@ -296,7 +301,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def _bookmark(at: datetime) -> UUID:
-    """Return an instant as a UUID, the type that callers keep for ``before``. It has no version."""
+    """Encode a timestamp as a UUID, the type that callers keep for ``before``. The UUID has no version."""
     return UUID(int=(at - _FIRST) // _MICROSECOND)
 
 

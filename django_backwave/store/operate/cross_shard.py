@@ -1,4 +1,4 @@
-"""Refuses an operation that the caller's rollback would take back in only some shards, or in none."""
+"""Refuses an operation that the caller's rollback would undo in only some shards, or in none."""
 
 from collections.abc import Iterable
 
@@ -7,7 +7,7 @@ from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 
 
 def refuse(aliases: Iterable[str]) -> None:
-    """Raise ForeignTransaction if an enqueue in one of these databases would."""
+    """Raise ForeignTransaction in the cases in which an enqueue in one of these databases would raise it."""
     for alias in aliases:
         try:
             refuse_foreign_transaction(alias)

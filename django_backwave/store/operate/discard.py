@@ -1,7 +1,7 @@
-"""Discards jobs that were given up and have been dealt with in another way.
+"""Discards dead letters that an operator has dealt with in another way.
 
-A discarded job is CANCELLED, so everything that counts dead letters forgets it, and workers of earlier
-releases know what to do with it. Only its cause tells it from other cancelled jobs.
+A discarded job is CANCELLED, so it no longer counts as a dead letter, and workers of earlier releases can
+handle it. Only its cause distinguishes it from other cancelled jobs.
 """
 
 from collections.abc import Collection, Iterable
@@ -39,11 +39,11 @@ def discard(
     using: str,
     now: datetime | None = None,
 ) -> dict[UUID, DiscardResult]:
-    """Make dead-lettered and quarantined jobs CANCELLED; return what that did to each one that exists.
+    """Make dead-lettered and quarantined jobs CANCELLED, and return the result for each job that exists.
 
-    Other jobs don't change, nor do those that are no longer ``matching``. The next sweep tells the children,
-    as after a success if the work was ``done``, and else as after a cancel. None warns if that cancels any.
-    Joins the caller's transaction, and records an Action even without an ``actor``.
+    Other jobs don't change, nor do those that are no longer ``matching``. The next sweep treats the children
+    as after a success if ``done`` is true, and otherwise as after a cancel. ``done=None`` also warns if that
+    cancels a child. Joins the caller's transaction, and records an Action even without an ``actor``.
     """
     ids = list(job_ids)
     if done is None:

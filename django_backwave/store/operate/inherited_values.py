@@ -1,4 +1,4 @@
-"""What a job that is requeued or copied keeps of the original: its earliest time and its parents."""
+"""Determines what a requeued or copied job inherits from the original: its earliest start and parents."""
 
 from collections.abc import Collection, Mapping
 from datetime import datetime
@@ -19,7 +19,7 @@ from django_backwave.store.latches import queries
 def too_early(at: Any) -> Q:
     """Return the condition that a job has never started, and that its due time is still to come.
 
-    Once it has started, its due time is only that of a retry or a wait.
+    Once a job has started, its due time comes from a retry or a wait, and not from the user.
     """
     return Q(due_at__gt=at, attempt__lte=Coalesce("unstarted", 0))
 
@@ -29,7 +29,7 @@ def for_copies(
 ) -> dict[UUID, dict[str, Any]]:
     """Return the fields of ``NewJob`` that each job's copy keeps.
 
-    ``copy_ids``: the id of the copy of each job that is copied now, which takes its place as a parent.
+    ``copy_ids`` maps each job that is being copied to its copy, which replaces that job as a parent.
     """
     early = Job.objects.using(using).filter(too_early(at), pk__in=job_ids)
     due = {pk: to_utc(due_at) for pk, due_at in early.values_list("pk", "due_at")}

@@ -15,7 +15,10 @@ from django_backwave.store.limits.gates import under
 
 
 def set_numbers(key: str, numbers: Numbers, *, keep: bool, actor: str, using: str) -> bool:
-    """Set the numbers of a limit or a lane. One that is None is kept, or else goes back to the code's."""
+    """Override the numbers of a limit or a lane, and return whether any changed.
+
+    A number that is None keeps its override if ``keep`` is true, and otherwise reverts to the code's value.
+    """
     given = {name: value for name, value in numbers._asdict().items() if value is not None}
     values = {f"set_{name}": given.get(name) for name in (given if keep else Numbers._fields)}
     detail = ", ".join(f"{name}={value:.16g}" for name, value in given.items())
@@ -31,7 +34,7 @@ def set_numbers(key: str, numbers: Numbers, *, keep: bool, actor: str, using: st
 
 
 def reopen(key: str, *, actor: str, using: str) -> bool:
-    """End the closing of a tenant, or those of a limit and all its tenants."""
+    """Reopen a closed tenant, or a closed limit and all its tenants. Return whether any was closed."""
     with writing(using):
         at = clock.read(using)
         closed = closings(key, at, using=using)
@@ -43,7 +46,7 @@ def reopen(key: str, *, actor: str, using: str) -> bool:
 
 
 def closings(key: str, at: datetime, *, using: str) -> QuerySet[Limit]:
-    """Return the rows that ``reopen`` opens."""
+    """Return the closed rows that ``reopen`` would open."""
     return Limit.objects.using(using).filter(
         Q(pk=key) if "/" in key else under(key, "key"), closed_until__gt=at
     )

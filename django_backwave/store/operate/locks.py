@@ -26,7 +26,7 @@ TRIES = 20
 
 @contextmanager
 def of_jobs(job_ids: Collection[UUID], *, using: str) -> Iterator[None]:
-    """Open a transaction that holds jobs, and the keys of those that wait to run."""
+    """Open a transaction that locks jobs, and the keys of the pending ones."""
     key_ids = existing_jobs.ids_of(job_ids, among=PENDING, using=using) if len(job_ids) > 1 else set()
     with holding(key_ids, job_ids, using=using):
         yield
@@ -40,19 +40,19 @@ def holding(
     sequence_names: Collection[str] = (),
     using: str,
 ) -> Iterator[None]:
-    """Open a transaction, or a savepoint, that holds these rows. The block must still lock what it needs.
+    """Open a transaction or a savepoint that tries to lock these rows. The block must still lock its rows.
 
-    Where locks can't be given back it holds only the sequences: on MySQL a savepoint's rollback keeps them.
+    Where locks can't be released, only the sequences are locked: MySQL keeps locks at a savepoint's rollback.
     """
     connection = connections[using]
-    can_let_go = is_postgres(using) or (connection.vendor == "mysql" and not needs_commit(connection))
-    in_the_way: QuerySet[Any] | None = None
-    for _ in range(TRIES if can_let_go and max(len(key_ids), len(job_ids)) > 1 else 0):
+    can_release = is_postgres(using) or (connection.vendor == "mysql" and not needs_commit(connection))
+    blocked_row: QuerySet[Any] | None = None
+    for _ in range(TRIES if can_release and max(len(key_ids), len(job_ids)) > 1 else 0):
         with writing(using):
-            if in_the_way is not None:
-                list(waiting(in_the_way, using=using).values_list("pk"))
-            in_the_way = _first_held(sequence_names, key_ids, job_ids, using)
-            if in_the_way is None:
+            if blocked_row is not None:
+                list(waiting(blocked_row, using=using).values_list("pk"))
+            blocked_row = _first_held(sequence_names, key_ids, job_ids, using)
+            if blocked_row is None:
                 yield
                 return
             transaction.set_rollback(True, using=using)
@@ -64,7 +64,7 @@ def holding(
 def _first_held(
     sequence_names: Collection[str], key_ids: Collection[UUID], job_ids: Collection[UUID], using: str
 ) -> QuerySet[Any] | None:
-    """Lock the rows that are free, until one is not; return that one."""
+    """Lock rows until one is held by another transaction; return a query for that row, or None."""
     sequence_ids = {sequences.id_of(name) for name in sequence_names}
     if (held := _first_held_of(JobSequence.objects.using(using), sequence_ids)) is not None:
         return held

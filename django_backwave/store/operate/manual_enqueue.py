@@ -1,4 +1,4 @@
-"""An operator's enqueue, recorded with its effect."""
+"""Enqueues a job for an operator, and records the result as an Action."""
 
 from django_backwave.core.keys import OnConflict
 from django_backwave.core.work import NewJob
@@ -20,7 +20,7 @@ def enqueue(command: Command, *, actor: str, using: str) -> Carried:
 
 
 def result_of(job: NewJob, landed: EnqueueResult) -> str:
-    """Return what came of an enqueue. The admission can't tell: the repeat of a replacement has RETURN."""
+    """Describe an enqueue's result. The admission isn't enough, because a repeated replacement has RETURN."""
     if landed.job_id == job.id:
         return "enqueued"
     return "changed" if job.intent and job.intent.on_conflict is OnConflict.REPLACE else "job exists"

@@ -1,8 +1,8 @@
-"""Warns of requeued jobs whose key has a newer generation: their old arguments may undo its work.
+"""Detects requeued jobs whose key has a newer generation, whose work their old arguments may undo.
 
-They are refused only on request, because each generation of a key may just as well be work of its own. But
-under ``unique_for="unless_failed"`` all are the same work, and the newest has taken the place of the others.
-So has a replacement, of the job that was cancelled for it.
+Such a requeue is refused only on request, because each generation of a key may also be separate work. There
+are two exceptions. Under ``unique_for="unless_failed"`` all generations are the same work, so the newest
+supersedes the others. And a replacement supersedes the job that was cancelled for it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,18 +18,18 @@ logger = get_logger("store")
 
 
 def among(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Return the newest generation of the key, for each of these jobs that is an older one."""
+    """Map each job that is an older generation of its key to the job of the newest generation."""
     found: dict[UUID, UUID] = {}
     for batch in batched(job_ids, BATCH):
         keys = _keys_of(batch, using)
-        # The key's row tells even after the newer job has been pruned.
+        # The key's row names the newest job even after that job has been pruned.
         newest = dict(Key.objects.using(using).filter(pk__in=keys.values()).values_list("pk", "job_id"))
         found |= {pk: newest[key_id] for pk, key_id in keys.items() if newest.get(key_id, pk) != pk}
     return found
 
 
 def superseded(newest: Mapping[UUID, UUID], *, using: str) -> set[UUID]:
-    """Return those old generations, as ``among`` gives them, whose work the newest has taken over."""
+    """Return the jobs in a result of ``find_outdated`` whose work the newest generation has taken over."""
     found: set[UUID] = set()
     for batch in batched(newest, BATCH):
         keys = _keys_of(batch, using)
@@ -47,7 +47,7 @@ def _keys_of(job_ids: Iterable[UUID], using: str) -> dict[UUID, UUID]:
 
 
 def warn(requeued: Mapping[UUID, UUID]) -> None:
-    """Log a warning for each of these old generations, which are given with their keys' newest."""
+    """Log a warning for each requeued old generation. ``requeued`` maps each to its key's newest job."""
     for job_id, newest in requeued.items():
         logger.warning(
             "action=old_generation job=%s newest=%s: the requeued job runs with its old arguments, "

@@ -1,4 +1,4 @@
-"""Pause and resume: queues and job names of which workers claim nothing for now."""
+"""Pauses and resumes queues and job names. Workers claim no jobs of a paused queue or name."""
 
 from collections.abc import Callable, Collection
 from datetime import datetime
@@ -27,7 +27,7 @@ class Pauses(NamedTuple):
 
 
 def pauses(*, names_of: Callable[[str], Collection[str]] = lambda name: (name,), using: str) -> Pauses:
-    """Return what is paused. Each worker asks with each heartbeat.
+    """Return the paused queues and names. Each worker calls this at each heartbeat.
 
     ``names_of`` adds a job's other names. They are not stored, because a later deploy may bring more.
     """
@@ -48,7 +48,7 @@ def pause(
             return _pause(kind, target, actor=actor, using=using, now=now)
         except OperationalError as error:
             # On InnoDB, two inserts deadlock on what an earlier pause has left in the unique index. One of
-            # them wins, so the next try finds its row. A caller's transaction is lost, and must be told.
+            # them wins, so the next try finds its row. A caller's transaction is aborted, so then re-raise.
             if not lost_deadlock(error) or needs_commit(connections[using]):
                 raise
 

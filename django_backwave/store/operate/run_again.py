@@ -1,6 +1,6 @@
-"""Run again: settled work as the next generation of its key, for an operator, recorded with its effect.
+"""Lets an operator run a finished job again as the next generation of its key, and records that.
 
-The row is copied, and no handler is asked: it also works where the code is not at hand.
+The job's row is copied without loading the handler, so this also works where the job's code is not installed.
 """
 
 from collections import defaultdict
@@ -24,7 +24,6 @@ from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import inherited_values, locks
 from django_backwave.store.operate.actions import record
 
-#: A queue and a key.
 type Place = tuple[str, str]
 
 
@@ -43,7 +42,7 @@ def run_again(
     using: str,
     now: datetime | None = None,
 ) -> dict[UUID, RunAgain]:
-    """Enqueue the work of jobs once more, and return what that did for each one that exists.
+    """Enqueue copies of jobs, and return the result for each job that exists.
 
     If all generations of a job's key have ended, a copy of the job becomes the next one. Of several jobs with
     one key, only the newest is copied. If a parent is copied too, its child's copy waits for that copy.
@@ -82,14 +81,14 @@ def _result(
 def _refusals(
     refused: list[Job], results: dict[UUID, RunAgainResult], rows: dict[Place, Key], using: str
 ) -> dict[UUID, RunAgain]:
-    """Return the generation that is in the way of each refused job, if there is one."""
+    """Return the result for each refused job, with the generation that prevents its copy, if any."""
     unfinished = _unfinished(refused, using)
-    told = {}
+    refusals = {}
     for old in refused:
         row = rows.get(_place(old))
         newest = (None, None) if row is None else (row.job_id, row.generation)
-        told[old.pk] = RunAgain(results[old.pk], *unfinished.get(_place(old), newest))
-    return told
+        refusals[old.pk] = RunAgain(results[old.pk], *unfinished.get(_place(old), newest))
+    return refusals
 
 
 # Reads. The keys are locked, so no new generation can start meanwhile.
@@ -113,7 +112,7 @@ def _rows(jobs: Iterable[Job], using: str) -> dict[Place, Key]:
 
 
 def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]]:
-    """Return the newest unfinished generation of the jobs' keys, and of others: its job and its number."""
+    """Return the job id and number of each key's newest unfinished generation. Extra keys may appear."""
     places = {_place(job) for job in jobs if job.key is not None}
     found = Job.objects.using(using).filter(key__in={key for _, key in places}, state__in=UNFINISHED)
     found = found.filter(queue__in={queue for queue, _ in places}).order_by("generation")
@@ -158,13 +157,13 @@ def _batches(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
 
 
 def _intent(old: Job, row: Key | None) -> Intent:
-    """Return what the enqueue says of the key: another generation, remembered as long as the last one."""
+    """Return the key options for a copy: a new generation, with the same window as the last one."""
     names = {old.name} if row is None else {old.name, row.name}
     return Intent(old.key or "", OnConflict.NEW_GENERATION, _window(row), frozenset(names))
 
 
 def _window(row: Key | None) -> Window | float:
-    """Return for how long a key was remembered: the row says until when, and not why."""
+    """Reconstruct a key's window from its row, which stores only when the window ends."""
     if row is None or row.forget_at is None:
         return Window.FOREVER
     seconds = (to_utc(row.forget_at) - to_utc(row.enqueued_at)).total_seconds()
@@ -172,11 +171,11 @@ def _window(row: Key | None) -> Window | float:
 
 
 def _record(olds: list[Job], begun: dict[UUID, RunAgain], *, actor: str, at: Any, using: str) -> None:
-    """Write an Action for each job that was run again, and one for each that came of it."""
-    told: dict[UUID, str] = {}
+    """Write an Action for each job that was run again, and one for its copy."""
+    texts: dict[UUID, str] = {}
     for old in olds:
         _, job_id, generation = begun[old.pk]
-        told[old.pk] = f"generation {generation}, job {job_id}"
+        texts[old.pk] = f"generation {generation}, job {job_id}"
         if job_id is not None:
-            told[job_id] = f"of generation {old.generation}, job {old.pk}"
-    record("run_again", told, actor=actor, at=at, using=using)
+            texts[job_id] = f"of generation {old.generation}, job {old.pk}"
+    record("run_again", texts, actor=actor, at=at, using=using)

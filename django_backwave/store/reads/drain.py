@@ -1,4 +1,4 @@
-"""Finds the jobs that a drain leaves undone through a worker's own trouble."""
+"""Finds jobs that a drain leaves undone because of a problem with the worker, such as a missing runner."""
 
 from collections.abc import Callable, Collection, Iterator
 from uuid import UUID
@@ -32,14 +32,14 @@ def left_undone(
     closed: Collection[str],
     using: str,
 ) -> tuple[UUID, str] | None:
-    """Return the id and the name of one such job, if there is any. It may be another worker's hand-back.
+    """Return the id and the name of one undone job, if any. Another worker may have handed it back.
 
-    ``names``: the job names that the worker knows. ``unable``: those for which it gets no runner.
-    ``closed``: the queues that it can't serve now.
+    ``names``: the job names that the worker knows. ``unable``: the names for which the worker gets no runner.
+    ``closed``: the queues that the worker can't serve now.
     """
     at, paused = clock.read(using, None), pauses(using=using)
     trouble = _HANDED_BACK | Q(name__in=unable, due_at__lte=at) | Q(queue__in=closed)
-    # A hand-back makes a job due a little later. The bound keeps the search off all other later jobs.
+    # A hand-back makes a job due a little later. The bound on ``due_at`` excludes all other future jobs.
     wanted = Q(trouble, name__in=set(names) - paused.names, due_at__lte=clock.after(at, UNROUTABLE_CAP))
     for queue, jobs in _pending(using):
         if serves(queue) and queue not in paused.queues:

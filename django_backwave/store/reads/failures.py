@@ -1,4 +1,4 @@
-"""Reads the error class of a job's last attempt. Unlike the message after it, the class is no secret."""
+"""Reads the error class of a job's last attempt. Unlike the error's message, the class is not sensitive."""
 
 import re
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ def last_attempts(jobs: Sequence[Job], *, using: str) -> Readable[Attempt]:
 
 
 def is_class_name(text: object) -> bool:
-    """Whether a text can be a class's short name or its dotted path."""
+    """Whether a value is a string that can be a class's short name or its dotted path."""
     return isinstance(text, str) and len(text) <= NAME_LENGTH and all(map(str.isidentifier, text.split(".")))
 
 
@@ -51,7 +51,7 @@ def failed_with(error: str) -> Q:
 
 
 def error_path() -> Case:
-    """Return what selects an attempt's dotted error class. For a Celery retry it is the task's exception."""
+    """Return an expression for an attempt's dotted error class; for a Celery retry, the task's exception."""
     names_one = Q(error_class=RETRY, message__startswith="[", message__contains="]")
     return Case(
         When(outcome=AttemptOutcome.ABANDONED.value, then=Value(ABANDONED)),
@@ -62,7 +62,7 @@ def error_path() -> Case:
 
 
 def last_error_path() -> Subquery:
-    """Return what selects the dotted error class of a job's last attempt."""
+    """Return a subquery for the dotted error class of a job's last attempt."""
     # A scalar subquery: PostgreSQL may answer an EXISTS by reading all attempts.
     return Subquery(
         Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=error_path())

@@ -26,7 +26,7 @@ _SHOWN = (
 )
 
 
-#: How many jobs with a key are asked for their queue, at most.
+#: The most jobs that ``queues_with_key`` reads.
 MOST_LOOKED_AT = 1000
 
 
@@ -52,29 +52,29 @@ def _jobs(queue: str, key: str, using: str) -> Readable[Job]:
 
 
 def with_key(key: str, queue: str | None = None, *, limit: int, using: str) -> list[UUID]:
-    """Return the jobs with a key in one queue, the newest generations first; or in all queues, in turn."""
+    """Return the ids of the jobs with a key, newest generation first. Without ``queue``, queue by queue."""
     jobs = Job.objects.using(using).filter(key=key)
     jobs = jobs if queue is None else jobs.filter(queue=queue)
     return [job.pk for job in jobs.only("pk").order_by("-queue", "-generation")[:limit]]
 
 
 def states_of(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
-    """Return those of the jobs that exist, with what their state reads of."""
+    """Return the jobs that exist, by id, with only the columns that describe their state."""
     jobs = Job.objects.using(using).filter(pk__in=set(job_ids)).only(*_SHOWN)
     return {job.pk: job for job in jobs.readable()}
 
 
 def row(queue: str, key: str, *, using: str) -> Key | None:
-    """Return what is remembered of a key."""
+    """Return a key's row, or None if there is none."""
     return next(iter(Key.objects.using(using).filter(pk=Key.id_of(queue, key)).readable()), None)
 
 
 def operation_of(job_id: UUID, *, using: str) -> Operation | None:
-    """Return the prepared enqueue that fixed a job's id, if there was one and it is remembered."""
+    """Return the operation row of the prepared enqueue that chose a job's id, if that row still exists."""
     return next(iter(Operation.objects.using(using).filter(pk=job_id)), None)
 
 
 def queues_of(key: str, *, using: str) -> set[str]:
-    """Return the queues in which there are jobs with a key, as far as a few of these tell."""
+    """Return the queues that have jobs with a key, judging by at most ``MAX_JOBS_READ`` jobs."""
     jobs = Job.objects.using(using).filter(key=key).order_by("-queue", "-generation")
     return {job.queue for job in jobs.only("queue").readable()[:MOST_LOOKED_AT]}

@@ -23,7 +23,7 @@ from django_backwave.store.reads.failures import error_path
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
 MOST_WORKERS = 5_000
 
-#: Seconds of silence after which a worker no longer counts as alive: three of its announcements.
+#: A worker that has not reported for this long, which is three announcements, no longer counts as alive.
 SILENCE = 30.0
 
 
@@ -41,7 +41,7 @@ def find(job_id: UUID, *, using: str) -> Record | None:
 
 
 def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Record]:
-    """Return the records of those of the jobs that exist."""
+    """Return the record of each job that exists, by id."""
     batches = (records(_jobs(batch, using=using), using=using) for batch in batched(job_ids, 500))
     return {pk: record for batch in batches for pk, record in batch.items()}
 
@@ -72,7 +72,7 @@ def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
 
 
 def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
-    """Return a job's attempts, newest first, with ``error_path``. Their other texts need ``secrets``."""
+    """Return a job's attempts, newest first, with ``error_path``. ``secrets`` adds message and traceback."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
@@ -86,7 +86,7 @@ def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
 
 
 def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
-    """Whether the history has a worker's attempt, or this many newer ones that it may have made way."""
+    """Whether a worker's attempt has a row, or may have had one that was trimmed for newer attempts."""
     there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
     return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
 
@@ -98,12 +98,12 @@ def tags_of(job_id: UUID, *, using: str) -> list[Tag]:
 
 def actions_on(job_id: UUID, *, limit: int = 100, using: str) -> list[Action]:
     """Return what operators did to a job, newest first."""
-    # No order by the key alone: it would tempt the planner to walk the whole table by it.
+    # Don't order by the primary key alone, or the planner may scan the whole table in that order.
     return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk")[:limit])
 
 
 def pauses_of(queue: str, *, using: str) -> list[Pause]:
-    """Return the pauses that may hold jobs of a queue: its own, and those of all job names."""
+    """Return the pauses that may affect a queue's jobs: the queue's own, and those of all job names."""
     either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME)
     return list(Pause.objects.using(using).filter(either).order_by("-kind"))
 
@@ -121,41 +121,40 @@ def actions_on_schedule(schedule_id: str, *, limit: int = 20, using: str) -> lis
 
 
 def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
-    """Return the workers that were heard of lately, at most ``MOST_WORKERS``."""
+    """Return the workers that have reported recently, at most ``MAX_WORKERS``."""
     since = clock.after(clock.read(using, now), -SILENCE)
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
     return list(alive.order_by("-seen_at").readable()[:MOST_WORKERS])
 
 
 def live_consumers(at: datetime, *, using: str) -> list[Consumer]:
-    """Return the consumers that were heard of lately."""
+    """Return the consumers that have reported recently."""
     alive = Consumer.objects.using(using).filter(seen_at__gt=clock.after(at, -SILENCE))
     return list(alive.order_by("name").readable()[:MOST_WORKERS])
 
 
 def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
-    """Return those of these workers that have a row, by name."""
+    """Return the row of each named worker that has one, by name."""
     rows = Worker.objects.using(using).filter(pk__in=set(names)).defer("names")
     return {worker.name: worker for worker in rows}
 
 
 def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
-    """Return pairs of queue and priority with ready jobs: of all queues, or of one; at most ``limit``.
+    """Return up to ``limit`` pairs of queue and priority that have ready jobs, in one queue or in all.
 
-    One statement, which goes through the claim's index from one pair to the next, whatever the number
-    of jobs.
+    One statement skips through the claim's index from pair to pair, so the number of jobs doesn't matter.
     """
     connection = connections[using]
-    # As bytes where text may be none: one word that is no UTF-8 would fail the whole statement.
-    word = "CAST(queue AS BLOB)" if connection.vendor == "sqlite" else "queue"
-    sql = _tracks_sql(connection.ops.quote_name(Job._meta.db_table), word, one=queue is not None)
+    # SQLite's text may be invalid UTF-8. Read it as bytes, or one bad name would fail the whole statement.
+    column = "CAST(queue AS BLOB)" if connection.vendor == "sqlite" else "queue"
+    sql = _tracks_sql(connection.ops.quote_name(Job._meta.db_table), column, one=queue is not None)
     with connection.cursor() as cursor:
         cursor.execute(sql, {"queue": queue, "limit": limit})
         return list(_sound_tracks(cursor.fetchall()))
 
 
 def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
-    """Leave out what somebody has written by hand in the place of a queue or a priority."""
+    """Yield the pairs of queue and priority, leaving out invalid values that were written by hand."""
     for name, priority in rows:
         with suppress(UnicodeDecodeError):
             queue = name.decode() if isinstance(name, bytes) else name
@@ -164,9 +163,9 @@ def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
 
 
 @cache
-def _tracks_sql(table: str, word: str, *, one: bool) -> str:
+def _tracks_sql(table: str, column: str, *, one: bool) -> str:
     ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
-    # Ordering one queue by its name would be no order, and PostgreSQL might read the table instead.
+    # Within one queue, ORDER BY queue has no effect, and PostgreSQL might then read the table, not the index.
     queues = (
         f"SELECT (SELECT j.queue {ready} AND j.queue = %(queue)s ORDER BY j.priority LIMIT 1) AS queue, "
         "1 AS n"
@@ -177,7 +176,7 @@ def _tracks_sql(table: str, word: str, *, one: bool) -> str:
             SELECT (SELECT j.queue {ready} AND j.queue > held.queue ORDER BY j.queue LIMIT 1), held.n + 1
               FROM held WHERE held.queue IS NOT NULL AND held.n < %(limit)s"""
     )
-    # Scalar sub-selects, for all of our databases take them in a recursion.
+    # Use scalar subqueries, because all supported databases allow them in a recursive query.
     return f"""
         WITH RECURSIVE held AS ({queues}), track AS (
             SELECT held.queue,
@@ -190,5 +189,5 @@ def _tracks_sql(table: str, word: str, *, one: bool) -> str:
                      ORDER BY j.priority LIMIT 1)
               FROM track WHERE track.priority IS NOT NULL
         )
-        SELECT {word}, priority FROM track WHERE priority IS NOT NULL LIMIT %(limit)s
+        SELECT {column}, priority FROM track WHERE priority IS NOT NULL LIMIT %(limit)s
     """

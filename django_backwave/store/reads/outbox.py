@@ -14,7 +14,7 @@ from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.database.timeouts import time_limit
 
-#: Seconds that another database has for its answer.
+#: The time limit for a query on another database.
 TIME_LIMIT = 2.0
 
 #: Ids per statement.
@@ -22,15 +22,15 @@ BATCH = 500
 
 
 def carrier(job_id: UUID, *, using: str) -> Job | None:
-    """Return the job that delivers this one from a database."""
+    """Return the outbox job in this database that delivers the given job."""
     jobs = Job.objects.using(using).filter(pk=job_id, name=DELIVER)
     return jobs.defer("cause", *JSON_COLUMNS).readable().first()
 
 
 def undelivered(job_id: UUID, *, to: str) -> tuple[str, Job] | None:
-    """Look through the other databases for an outbox that still has a job; return its alias and the row."""
+    """Search the other databases for a job's unfinished delivery; return the alias and the delivery's row."""
     for using in watched():
-        with suppress(DatabaseError, InterfaceError):  # it may be away, or lack our tables
+        with suppress(DatabaseError, InterfaceError):  # the database may be down, or lack BackWave's tables
             if using != to:
                 with time_limit(TIME_LIMIT, using):
                     job = carrier(job_id, using=using)
@@ -49,12 +49,12 @@ def outstanding(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobState]:
 
 
 def led_to(job_id: UUID, *, using: str) -> UUID:
-    """Return the job that a delivered enqueue has led to. That is another one if its key was taken."""
+    """Return the id of the job that a delivered enqueue resulted in. The id differs if the key was taken."""
     return all_led_to([job_id], using=using)[job_id]
 
 
 def all_led_to(job_ids: Collection[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Return what ``led_to`` does for each of many."""
+    """Return ``resulting_job_id`` for each of several enqueues."""
     rows = Operation.objects.using(using).values_list("pk", "job_id")
     found = dict(row for batch in batched(job_ids, BATCH) for row in rows.filter(pk__in=batch))
     return {id: found.get(id) or id for id in job_ids}

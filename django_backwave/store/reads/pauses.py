@@ -1,4 +1,4 @@
-"""Says in words what is paused, for ``why()`` and for the worker's log."""
+"""Describes what is paused, for ``why()`` and for the worker's log."""
 
 from datetime import datetime
 
@@ -8,12 +8,12 @@ from django_backwave.models import Pause
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 
-#: The most pauses, workers or actions that one text names.
+#: The most pauses, workers or actions that one message lists.
 MOST_NAMED = 5
 
 
 def paused(pause: Pause, at: datetime) -> Reason:
-    """Return the reason that a pause gives its jobs."""
+    """Return the ``Reason`` that explains why a pause holds back its jobs."""
     by, values = "/by" if pause.actor else "", {"actor": pause.actor or None, "seconds": age(pause.at, at)}
     if pause.kind == Pause.Kind.QUEUE:
         return reason(f"queue-paused{by}", until=None, queue=pause.target, **values)
@@ -27,5 +27,5 @@ def all_paused(*, using: str, now: datetime | None = None) -> list[Reason]:
 
 
 def age(since: datetime | None, at: datetime) -> float | None:
-    """Return the seconds since a stored instant, or None if that could not be read."""
+    """Return the seconds since a stored timestamp, or None if the timestamp could not be read."""
     return None if since is None else max(0.0, seconds_between(since, at))

@@ -16,13 +16,15 @@ from django_backwave.models import Job, Pause
 from django_backwave.models.fields import InstantField
 from django_backwave.store.reads import lookups
 
-#: Counts end here; so do the lists of a queue's priorities, and of pauses.
-MOST, MOST_TRACKS, MOST_PAUSES = 100_000, 300, 500
+#: The upper bounds for counts of jobs, for the list of a queue's priorities, and for the list of pauses.
+MOST = 100_000
+MOST_TRACKS = 300
+MOST_PAUSES = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Number:
-    """A count, and whether it is more than that."""
+    """A count that stops at a bound. ``more``: the true count is higher than ``value``."""
 
     value: int = 0
     more: bool = False
@@ -38,7 +40,7 @@ class Number:
 
 
 def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
-    """Return what is paused of a kind, in order, as far as a page shows it."""
+    """Return the pauses of one kind, sorted by target, up to ``MAX_PAUSES``."""
     return list(Pause.objects.using(using).filter(kind=kind).order_by("target")[:MOST_PAUSES])
 
 
@@ -52,9 +54,8 @@ def ahead_of(job: Job, paused_names: Collection[str], *, most: int, at: datetime
     """Count the jobs that claims take before a due job, among the first ``most`` of its queue."""
     connection = connections[using]
     jobs = connection.ops.quote_name(Job._meta.db_table)
-    names = {
-        f"name{number}": name for number, name in enumerate(["", *paused_names])
-    }  # IN takes no empty list
+    # Add an empty name, because SQL's IN needs at least one value.
+    names = {f"name{number}": name for number, name in enumerate(["", *paused_names])}
     tracks = lookups.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
 
     def head(priority: int, due_by: str) -> str:

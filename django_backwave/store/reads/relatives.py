@@ -19,7 +19,7 @@ from django_backwave.store.latches import queries
 def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
     """Return the latches to a job's parents or children, each with the ``state`` of that relative.
 
-    A pruned parent has the state None. ``with_order``: also those to other generations of the job's key.
+    A pruned parent has the state None. ``with_order``: include the latches that order a key's generations.
     """
     latches = Latch.objects.using(using).readable().annotate(state=queries.column_of(side.value))
     latches = latches if with_order else latches.exclude(queries.only_orders())
@@ -29,7 +29,7 @@ def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> Que
 
 
 def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
-    """Count relatives by state. A pruned parent counts as it had ended."""
+    """Count relatives by state. A pruned parent counts under the state in which it ended."""
     found = Counter[JobState]()
     for (state, ended_as), number in Counter(
         of(job_id, side, using=using).values_list("state", "ended_as")

@@ -1,4 +1,4 @@
-"""Reads the tally. Each sum includes the fresh rows in one statement, so a roll-up never shows."""
+"""Reads the tally. Each sum reads fresh and rolled-up rows in one statement, so a roll-up can't skew it."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
@@ -18,7 +18,7 @@ _DONE, _FAILED = Q(outcome=AttemptOutcome.SUCCEEDED.value), ~Q(error="")
 
 
 def steps(span: Span, count: int, minute: int) -> range:
-    """Return the starts of the last minutes or hours, up to the present one."""
+    """Return the starts of the last ``count`` minutes or hours, up to and including the current one."""
     return range(minute - minute % span - (count - 1) * span, minute + 1, span)
 
 
@@ -28,7 +28,7 @@ def _rows(period: range, using: str) -> QuerySet[Tally]:
 
 
 def over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
-    """Return the successes and the failures of each step."""
+    """Return the successes and the failures in each minute or hour of the period."""
     sums = {"done": Sum("count", filter=_DONE, default=0), "failed": Sum("count", filter=_FAILED, default=0)}
     done, failed = [0] * len(period), [0] * len(period)
     for minute, good, bad in _rows(period, using).values_list("minute").annotate(**sums):
@@ -48,7 +48,7 @@ class Work:
 
 
 def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
-    """Return the work of each queue in a period of minutes."""
+    """Return each queue's successes and run times in a period of minutes."""
     found: defaultdict[str, Work] = defaultdict(Work)
     rows = _rows(period, using).exclude(bucket=UNTIMED).values_list("queue", "bucket")
     for queue, bucket, count, done, seconds in rows.annotate(
@@ -94,9 +94,11 @@ def mean_run_times(names: Collection[str], *, using: str) -> dict[str, float]:
 
 
 def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:
-    """Return each group's failures, and all tries of its job."""
+    """Return each group's number of failures, and the total attempts of its job name."""
     names = by_name(period, using=using).items()
-    return {(name, error): (count, its.count) for name, its in names for error, count in its.errors.items()}
+    return {
+        (name, error): (count, stats.count) for name, stats in names for error, count in stats.errors.items()
+    }
 
 
 def queues_of(group: Group, period: range, *, using: str) -> list[str]:
@@ -121,7 +123,7 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
         if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
             spells.append((start, start + max(1, span)))
     began = _beginning(spells)
-    if began is None or began < day.start + 60:  # only then do the weeks before matter
+    if began is None or began < day.start + 60:  # the failures may have begun before the last 24 hours
         # With a condition on the span, SQLite would read the hours of all groups.
         older, spans = rows.filter(minute__lt=day.start).distinct(), (Span.FRESH, Span.HOUR)
         found = older.values_list("minute", "span")
@@ -140,14 +142,14 @@ def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
 
 
 def totals(*, using: str) -> list[Any]:
-    """Return queue, name, outcome and bucket with their count, run time and wait since ever."""
+    """Return the all-time count, run time and wait for each queue, name, outcome and bucket."""
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
     kinds = rows.values_list("queue", "name", "outcome", "bucket")
     return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
 
 
 def copies(*, using: str) -> dict[str, dict[str, int]]:
-    """Return how many messages each broker queue has left out since ever, as same and as different."""
+    """Return how many duplicate messages each broker queue has ever skipped, by same or different content."""
     rows = Tally.objects.using(using).filter(span=Span.COPIES).order_by("name")
     found: dict[str, dict[str, int]] = {}
     for queue, content, count in rows.values_list("name", "outcome", "count"):
