@@ -1,10 +1,10 @@
 """Alerts: ``BACKWAVE["ALERT"]`` gets a digest for each change of what needs attention. See docs/alerts.md.
 
-- ``poll.py`` is one look at all databases. The thread in ``add_on.py`` and ``backwave_status`` call it.
-- ``collect.py`` collects what needs attention in them.
-- ``decide.py`` says what is news, ``digest.py`` words it, and ``links.py`` finds the admin's pages.
-- ``store/`` lets one process look at a time, and keeps the findings.
-- ``suppress_error_mails.py`` holds back the mails about single jobs.
+- ``poll.py`` checks all databases once. The thread in ``add_on.py`` and ``backwave_status`` call it.
+- ``collect.py`` collects the findings: the things that need attention.
+- ``decide.py`` decides which findings to report, ``digest.py`` words them, and ``links.py`` adds admin URLs.
+- ``store/`` lets only one process poll at a time, and stores the findings.
+- ``suppress_error_mails.py`` suppresses Django's error mails about single jobs.
 """
 
 from django.conf import settings
@@ -18,7 +18,7 @@ __all__ = ["Digest", "Problem", "mail_admins"]
 
 
 def mail_admins(digest: Digest) -> None:
-    """Mail a digest to ``ADMINS``. Raises ImproperlyConfigured if there are none, so that it isn't lost."""
+    """Mail a digest to ``ADMINS``. Raises ImproperlyConfigured if there are none, so no digest is lost."""
     try:
         addresses = admin_addresses()
     except ImproperlyConfigured as error:

@@ -1,4 +1,4 @@
-"""Collects what needs attention in all databases. No fault of one rule or database hides the others."""
+"""Collects what needs attention in all databases. An error in one rule or database doesn't stop the rest."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -25,9 +25,9 @@ logger = get_logger("monitoring")
 
 
 class Survey:
-    """The findings of one look, in ``seen``, and what may be missing from them, in ``unread``.
+    """Collects the findings of one poll in ``seen``, and what could not be checked in ``unread``.
 
-    ``current_keys`` has each finding's key, by the key that earlier releases give it.
+    ``current_keys`` maps the key that earlier releases give a finding to its current key.
     """
 
     def __init__(self, now: float, *, after_drain: bool) -> None:
@@ -37,10 +37,10 @@ class Survey:
         self.current_keys: dict[str, str] = {}
 
     def read_databases(self, errors: Mapping[str, Exception]) -> None:
-        """Judge each database. ``errors``: what those have raised in which the turn could not be taken."""
+        """Check each database. ``errors``: the errors, by alias, from trying to take the turn."""
         for using in watched():
             figures = Figures(using)
-            # A server that is away would only be waited for again.
+            # Don't wait a second time for a server that is unreachable.
             figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
             if not figures.failed:
                 figures.read(partial(self._judge, figures))
@@ -48,7 +48,7 @@ class Survey:
                 self.unread.databases.add(using)
                 self._add(Concern(_("The database does not answer, or not in time."), ""), using)
         for key, finding in self.seen.items():
-            # An outbox waits for the database that is away.
+            # An undelivered outbox is only a symptom of the unreachable database.
             if self.unread.databases and decide.about(key)[0] == "undelivered":
                 self.seen[key] = finding._replace(is_echo=True)
 
@@ -63,7 +63,8 @@ class Survey:
             if not (self._after_drain and concern.rule == "no-worker"):
                 with guard(concern.rule):
                     self._add(concern, using, last_death=deaths.get(concern.subject, 0.0))
-        # Echoes are kept, or they would count as resolved. A drain's end explains no unserved queue.
+        # Keep the findings that are mere symptoms (echoes), or they would count as resolved. After a drain,
+        # "no-worker" is not reported, so an unserved queue is then a finding of its own.
         own = ("unserved", "unserved-lane") if self._after_drain else ()
         for concern in needs_attention.judged(figures, guard):
             with guard(concern.rule):
@@ -71,7 +72,7 @@ class Survey:
 
     @contextmanager
     def _isolating(self, using: str, rule: str) -> Iterator[None]:
-        """Turn a rule's exception into a finding. A database's error would also fail the other rules."""
+        """Turn a rule's exception into a finding. Re-raise database errors, which would fail every rule."""
         try:
             yield
         except Exception as error:
@@ -80,7 +81,7 @@ class Survey:
             if (using, rule) not in self.unread.rules:
                 self.unread.rules.add((using, rule))
                 error_name = type(error).__name__
-                # Each worker may come here each minute, and an ERROR might be mailed.
+                # Log a warning: every worker may get here every minute, and an ERROR might be mailed.
                 line = "action=rule_failed database=%s rule=%s error=%s"
                 logger.warning(line, using, rule, error_name, exc_info=error)
                 text = _("The rule %(rule)s can't be checked: %(error)s. See action=rule_failed in the log.")
@@ -88,7 +89,7 @@ class Survey:
                 self._add(Concern(text, "", rule="rule-failed", subject=rule), using)
 
     def _add(self, concern: Concern, using: str, *, last_death: float = 0.0, is_echo: bool = False) -> None:
-        """Add a finding unless its key has one. ``last_death``: when its newest dead letter ended."""
+        """Add a finding unless its key already has one. ``last_death``: when its newest dead letter ended."""
         identity = (using, concern.rule, concern.queue, concern.subject)
         if (key := decide.key_of(*identity)) in self.seen:
             return

@@ -1,41 +1,43 @@
-"""Decides which findings are news. Instants are seconds since the epoch."""
+"""Decides which findings to report. Timestamps are seconds since the epoch."""
 
 import re
 from ast import literal_eval
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-#: Seconds for which a finding must last to be reported, and be gone to be resolved. Deploys take less.
-OPENS_AFTER, CLEARS_AFTER = 45.0, 300.0
+#: How long a finding must last to be reported, and be gone to be resolved. Deploys take less time.
+OPENS_AFTER = 45.0
+CLEARS_AFTER = 300.0
 
-#: Seconds between two digests that only add dead letters to a finding. An hourly cron may be early.
+#: The minimum time between digests that only add dead letters to a finding. It is less than an hour, because
+#: an hourly cron job may run early.
 MORE_AFTER = 3500.0
 
 
 class Finding(NamedTuple):
-    """One thing that needs attention, with its last text. It is stored, so give a new field a default."""
+    """One thing that needs attention. Findings are stored by position, so add fields last, with a default."""
 
     database: str
     text: str
     url: str
     first_seen: float
     last_seen: float
-    last_death: float = 0.0  # of dead letters: when the newest one ended
-    is_echo: bool = False  # another finding names its cause better
-    is_news: bool = False  # it stays so until a digest has been delivered
+    last_death: float = 0.0  # for dead letters: when the newest one ended
+    is_echo: bool = False  # this is only a symptom, and another finding names the cause
+    is_news: bool = False  # the finding has yet to be reported in a digest
     told_at: float | None = None
-    was_gone: bool = False  # the last look has not found it
-    number: int | None = None  # of jobs or attempts
-    queues_used: Sequence[str] = ()  # by the jobs that the project's function enqueued when it was told
+    was_gone: bool = False  # the last poll no longer found the problem
+    number: int | None = None  # how many jobs or attempts are affected
+    queues_used: Sequence[str] = ()  # the queues in which the ALERT function enqueued jobs for this finding
     at_least: bool = False  # ``number`` is a lower bound
 
 
-#: By a key that doesn't change with counts and ages.
+#: Findings by key. A key stays the same when a finding's counts and ages change.
 type Findings = Mapping[str, Finding]
 
 
 def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
-    """Return a finding's key, which ``about`` can parse."""
+    """Return a finding's key, which ``parse_key`` can parse."""
     return repr(_plain((database, rule, queue, subject)))
 
 
@@ -75,7 +77,7 @@ def with_current_keys(kept: Findings, current_keys: Mapping[str, str]) -> Findin
 
 
 class Unread(NamedTuple):
-    """The databases that a look could not read, and those with more dead letters than it reads.
+    """The databases that a poll could not read, and those with more dead letters than a poll reads.
 
     ``rules`` has the database and the name of each rule whose check has raised an exception.
     """
@@ -85,7 +87,7 @@ class Unread(NamedTuple):
     rules: set[tuple[str, str]]
 
     def may_hide(self, key: str, finding: Finding) -> bool:
-        """Whether the look says nothing about a finding that it lacks."""
+        """Whether the poll could not check this finding, so that its absence proves nothing."""
         where = finding.database
         if (where, about(key)[0]) in self.rules:
             return True
@@ -93,7 +95,7 @@ class Unread(NamedTuple):
 
 
 def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_once: bool) -> Findings:
-    """Add a look to the findings. ``at_once``: don't wait for another look to confirm them."""
+    """Merge a poll's findings into the stored ones. ``at_once``: report them without a confirming poll."""
     found = {
         key: each._replace(last_seen=now) if unread.may_hide(key, each) else each._replace(was_gone=True)
         for key, each in kept.items()
@@ -101,12 +103,12 @@ def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_onc
     }
     for key, each in seen.items():
         old = kept.get(key, each._replace(last_death=0.0))
-        if each.last_death:  # dead letters don't pass by themselves
+        if each.last_death:  # dead letters don't go away by themselves, so they need no confirming poll
             is_news = each.last_death > old.last_death
-            if is_news and old.was_gone:  # somebody has cleared the old ones, and believes it is mended
+            if is_news and old.was_gone:  # an operator cleared the old ones, and believes the cause is fixed
                 old = old._replace(told_at=None)
         else:
-            if old.is_echo:  # it may outlast its cause by a moment
+            if old.is_echo:  # a symptom may outlast its cause by a moment, so restart its timer
                 old = old._replace(first_seen=now)
             has_lasted = at_once or abs(now - old.first_seen) >= OPENS_AFTER
             is_news = has_lasted and old.told_at is None and not each.is_echo
@@ -120,7 +122,7 @@ def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_onc
 
 
 def is_resolved(finding: Finding, now: float) -> bool:
-    """Whether a finding that people know of has been gone for long enough."""
+    """Whether a reported finding has been gone for long enough to count as resolved."""
     return finding.told_at is not None and now - finding.last_seen >= CLEARS_AFTER
 
 
@@ -131,7 +133,7 @@ def is_due(finding: Finding, now: float) -> bool:
 
 
 def told(findings: Findings, now: float, queues_used: Sequence[str]) -> Findings:
-    """Return what is left to keep once a digest has been delivered."""
+    """Return the findings to store after a digest: new ones marked as reported, resolved ones dropped."""
     return {
         key: each._replace(is_news=False, told_at=now, queues_used=queues_used) if each.is_news else each
         for key, each in findings.items()
@@ -140,7 +142,7 @@ def told(findings: Findings, now: float, queues_used: Sequence[str]) -> Findings
 
 
 def waiting_digests(findings: Findings) -> list[str]:
-    """Return the queues to which a digest was handed as a job, and in which jobs don't run now."""
+    """Return the queues in which the ALERT function enqueued a digest, but whose jobs don't run now."""
     used = {queue for each in findings.values() for queue in each.queues_used}
     stuck = [about(key) for key, each in findings.items() if not each.was_gone]
     if any(rule == "no-worker" for rule, _, _ in stuck):

@@ -1,4 +1,4 @@
-"""Words the findings for people."""
+"""Builds the digest, which describes the findings for people."""
 
 from dataclasses import dataclass, fields
 from textwrap import shorten
@@ -9,7 +9,7 @@ from django.utils.translation import ngettext
 
 from django_backwave.alerts.decide import Finding, Findings, about, is_resolved
 
-#: The findings that each part of a digest lists.
+#: The most findings that each section of a digest lists.
 MOST_LISTED = 10
 
 
@@ -31,7 +31,7 @@ _OF_A_NAME = {
 class Problem:
     """One line of a digest. ``key`` stays the same until it is resolved.
 
-    It is "new" again if it has more dead letters. ``rule`` names a rule of ``monitoring/rules.py``, or is
+    A problem is "new" again if it has more dead letters. ``rule`` is a rule of ``monitoring/rules.py``, or
     "database-away" or "rule-failed". ``count``: the jobs of "given-up" and "held", or the attempts of
     "failing". ``at_least``: counting has stopped at a bound, so there may be more.
     """
@@ -48,14 +48,14 @@ class Problem:
     at_least: bool = False
 
     def __setstate__(self, state: list[object]) -> None:
-        """Unpickle a problem. One of 0.5 lacks the last field, ``at_least``."""
+        """Unpickle a problem. A pickle from release 0.5 lacks the last field, ``at_least``."""
         for field, value in zip(fields(self), [*state, False], strict=False):
             object.__setattr__(self, field.name, value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Digest:
-    """What ``BACKWAVE["ALERT"]`` gets. It has no arguments, outputs or errors' messages."""
+    """The report that ``BACKWAVE["ALERT"]`` gets. It has no job arguments, outputs or error messages."""
 
     subject: str
     text: str
@@ -64,10 +64,10 @@ class Digest:
 
 
 def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
-    """Return the news, what is still open, and what is resolved. ``overview`` is that page's address."""
+    """Build a digest of the new, open and resolved findings. ``overview``: the overview page's URL."""
     resolved = [each._replace(url="") for each in findings.values() if is_resolved(each, now)]
     others = [each for each in findings.values() if not is_resolved(each, now)]
-    # The subject names the first, and an outage matters more than dead letters that it may have caused.
+    # The subject shows the first finding, so sort an outage before the dead letters that it may have caused.
     others.sort(key=lambda each: (each.told_at is not None, bool(each.last_death)))
     new = [each for each in others if each.is_news]
     still = [each for each in others if each.told_at is not None and not each.is_news]

@@ -1,4 +1,4 @@
-"""Addresses of the admin's pages, without a request that would name the host."""
+"""Builds absolute URLs of the admin's pages, without a request from which to take the host."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ from django.urls import NoReverseMatch, get_resolver, reverse, set_script_prefix
 from django_backwave import conf
 from django_backwave.models import Job
 
-if TYPE_CHECKING:  # a system check asks for the origin, and needs none of monitoring's reads
+if TYPE_CHECKING:  # a system check imports this module, and should not load monitoring's reads
     from django_backwave.monitoring.findings import Concern
 
 _DOMAIN = re.compile(r"([\w-]+\.)+(?!(localhost|local|internal)$)[a-z][\w-]*", re.IGNORECASE)
 
 
 def origin() -> str:
-    """Return ``SITE_URL``, or else the first public domain in ``ALLOWED_HOSTS``, or else nothing."""
+    """Return ``SITE_URL``, or else the first public domain in ``ALLOWED_HOSTS``, or else an empty string."""
     domains = filter(_DOMAIN.fullmatch, (host.removeprefix(".") for host in settings.ALLOWED_HOSTS))
     return str(conf.value("SITE_URL") or next((f"https://{each}" for each in domains), "")).rstrip("/")
 
 
 def link(using: str, concern: Concern | None = None) -> str:
-    """Return the address of a concern's list, or else of the overview; empty if no admin has our pages."""
+    """Return the URL of a concern's list, or else of the overview; empty if no admin site has the pages."""
     set_script_prefix(settings.FORCE_SCRIPT_NAME or "/")  # Django sets it only in the main thread
-    with suppress(Exception):  # no fault of the URLconf is worth an alert
+    with suppress(Exception):  # an error in the URLconf must not prevent the alert
         return origin() + _path(using, concern)
     return ""
 
 
 def _path(using: str, concern: Concern | None) -> str:
-    # Only here, because a project may have no admin.
+    # Import here, because a project may have no admin.
     from django.contrib.admin.sites import all_sites
 
     from django_backwave.admin.common.databases import main_of, site_name
 
     mounted = get_resolver().app_dict["admin"]
-    ours = (site for site in all_sites if site.name in mounted and site.is_registered(Job))
-    main = min((main_of(site) for site in ours), key=lambda site: (site.name != "admin", site.name))
+    sites = (site for site in all_sites if site.name in mounted and site.is_registered(Job))
+    main = min((main_of(site) for site in sites), key=lambda site: (site.name != "admin", site.name))
     if concern and concern.model:
         for site in [site_name(main, using), *([main.name] if using == conf.usual_database() else [])]:
             with suppress(NoReverseMatch):

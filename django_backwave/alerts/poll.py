@@ -1,4 +1,4 @@
-"""One look: take the turn, judge all databases, deliver the news, and only then note it as told."""
+"""One poll: take the turn, check all databases, deliver a digest, and only then mark it as reported."""
 
 import logging
 from asyncio import CancelledError
@@ -33,13 +33,13 @@ from django_backwave.worker.suppress_tracing import own_thread
 
 logger = get_logger("monitoring")
 
-#: Seconds for which the project's function is waited for.
+#: How long to wait for the project's ALERT function.
 CALL_TIMEOUT = 120.0
 
-#: Seconds that a statement may take, where the figures' own limit doesn't count.
+#: The timeout for the statements that the metrics' own time limit doesn't cover.
 STATEMENT = 2 * TIME_LIMIT
 
-#: If nobody has looked for so many seconds, no worker will confirm what a single look finds.
+#: If no process has polled for this long, no worker is running that would confirm a single poll's findings.
 UNWATCHED_AFTER = 150.0
 
 
@@ -48,15 +48,15 @@ class DigestWaits(Exception):
 
 
 def look(*, rest: float = 0.0, after_drain: bool = False, shared: SharedConnection | None = None) -> bool:
-    """Look, unless another process does, or did within ``rest`` seconds. Return False after a failure.
+    """Poll, unless another process is polling or did within ``rest`` seconds. Return False after a failure.
 
-    A caller without ``rest`` may not come back for hours. ``after_drain``: the caller is a worker that has
-    just ended as it should, so it is no news that none is alive. ``shared``: a worker's connection.
+    A caller without ``rest`` may not poll again for hours. ``after_drain``: the caller is a worker that has
+    just finished its drain, so the lack of live workers is not reported. ``shared``: a worker's connection.
     """
     try:
         _within(store.TURN, "alert-look", partial(_look, rest, after_drain, shared))
     except (Exception, SystemExit, CancelledError) as error:
-        # In an outage each worker comes here each minute, and an ERROR might be mailed.
+        # In an outage every worker gets here every minute, and an ERROR might be mailed.
         level = logging.WARNING if is_of_database(error) or isinstance(error, DigestWaits) else logging.ERROR
         line = "action=alert_failed error=%s: the next look tries again"
         logger.log(level, line, type(error).__name__, exc_info=error)
@@ -65,7 +65,7 @@ def look(*, rest: float = 0.0, after_drain: bool = False, shared: SharedConnecti
 
 
 def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
-    """Call a function in a new thread, which is left behind if it hangs."""
+    """Call a function in a new thread. After ``seconds``, abandon the thread and raise TimeoutError."""
     ended = Future[BaseException | None]()
 
     def run() -> None:
@@ -81,7 +81,7 @@ def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
     (thread := own_thread(name, run)).start()
     thread.join(seconds)
     if not ended.done():
-        leaked_connections.cut_those_of(thread)  # or each repeated call would keep one more
+        leaked_connections.cut_those_of(thread)  # otherwise each timed-out call would leak a connection
         raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
     if error := ended.result():
         raise error
@@ -106,7 +106,7 @@ def _look(rest: float, after_drain: bool, shared: SharedConnection | None) -> No
         )
         if any(decide.is_due(each, now) for each in findings.values()):
             findings = decide.told(findings, now, _deliver(findings, now))
-        # It is not sent again, because that job is safe, and each copy would arrive in the end.
+        # A stuck digest is not sent again, because its job is safely stored, and every copy would arrive.
         if queues := decide.waiting_digests(findings):
             raise DigestWaits(
                 f"ALERT has put a digest into the queue {', '.join(queues)}, whose jobs don't run now. "
@@ -131,9 +131,10 @@ def _connected(shared: SharedConnection | None) -> Iterator[None]:
 def _take_turn(
     rows: dict[str, Alert], rest: float, shared: SharedConnection | None
 ) -> dict[str, Exception] | None:
-    """Fill ``rows`` by alias, and return the errors of the other databases; None if another has the turn.
+    """Take the turn in each database, and put each database's row into ``rows``, by alias.
 
-    This thread's connections get timeouts.
+    Return the errors of the databases that failed, or None if another process has the turn.
+    This also sets timeouts on this thread's connections.
     """
     errors: dict[str, Exception] = {}
     for using in watched():
@@ -157,7 +158,7 @@ def _take_turn(
 def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
     version = max(row.version for row in rows.values()) + 1
     for using, row in rows.items():
-        # Without any copy, the digest is repeated. The turn ends by itself.
+        # Errors are harmless: the turn expires, and if no database stores the findings, the digest repeats.
         with suppress(DatabaseError, InterfaceError):
             if findings is not None:
                 store.keep(row, findings, version=version, using=using)

@@ -1,4 +1,4 @@
-"""Keeps the log records about a job's end from Django's ``AdminEmailHandler``, and from no other handler."""
+"""Keeps Django's ``AdminEmailHandler`` from mailing log records about a job's end. Others still get them."""
 
 import logging
 
@@ -14,15 +14,18 @@ _ENDS = ("action=attempt_ended", "action=lease_expired", "action=task_failed", "
 
 
 def hold_back() -> None:
-    """Watch the loggers that tell of jobs' ends."""
+    """Add a filter to the loggers that report the ends of jobs."""
     for name in (tasks_logger.name, *_CELERYS, *_OURS):
         logging.getLogger(name).addFilter(_mark)
 
 
 def _mark(record: logging.LogRecord) -> bool:
-    """Handlers are looked up each time, because projects add them late, as in Celery's signals."""
+    """Mark a record about a job's end, and make every ``AdminEmailHandler`` skip marked records.
+
+    The handlers are looked up each time, because projects add them late, as in Celery's signals.
+    """
     if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_of_end(record):
-        vars(record)["_backwave_unmailed"] = True  # a handler may get it in another thread
+        vars(record)["_backwave_unmailed"] = True  # mark the record, as a handler may run in another thread
         logger: logging.Logger | None = logging.getLogger(record.name)
         while logger is not None:
             for handler in logger.handlers:
@@ -35,7 +38,7 @@ def _mark(record: logging.LogRecord) -> bool:
 
 
 def _is_of_end(record: logging.LogRecord) -> bool:
-    """The tasks of another backend or broker are in no digest, so their mails stay."""
+    """Whether a record is about a BackWave job's end. Other backends' tasks are in no digest."""
     if record.name in _OURS:
         return str(record.msg).startswith(_ENDS)
     return reporting_attempt.get() or (record.name in _CELERYS and bool(mistakes.running.get()))

@@ -1,7 +1,7 @@
-"""The turn to look, and the findings.
+"""Stores the findings, and the *turn*: a lock that lets only one process poll at a time.
 
-Each database has a copy of the one row, so that any of them can be away. A process takes the turn in all that
-answer, in one order, and reads the copy with the highest ``version``.
+Each database has a copy of the single row, so that any database may be down. A process takes the turn in all
+reachable databases, always in the same order, and reads the copy with the highest ``version``.
 """
 
 import json
@@ -13,14 +13,14 @@ from django_backwave.models import Alert
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import insert_new
 
-#: Seconds after which the turn of a process that has died or hangs is over.
+#: The turn expires after this long, in case its process has died or hangs.
 TURN = 300.0
 
 
 def take(*, using: str, rest: float) -> Alert | None:
-    """Take the turn and return the row, unless another has the turn or has looked within ``rest`` seconds."""
+    """Take the turn and return the row; None if another process has it, or polled within ``rest`` seconds."""
     row, now = Alert.objects.using(using).filter(pk=1), clock.read(using)
-    # Ranges, so that an instant from a clock that was ahead doesn't end all alerts.
+    # Compare with ranges, so that a timestamp from a clock that was ahead can't block alerts indefinitely.
     free = row.exclude(taken_at__range=(clock.after(now, -TURN), clock.after(now, TURN)))
     if rest:
         free = free.exclude(looked_at__range=(clock.after(now, -rest), clock.after(now, rest)))
