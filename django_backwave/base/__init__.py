@@ -1,6 +1,8 @@
 """Small modules that the models and every layer above them may use.
 
-They are about ``ids.py``, ``timestamps.py`` and ``durations.py``. ``why_messages.py`` has the sentences of
-``why()``. ``internal_signals.py`` has the signals for ``contrib``, and ``task_receivers.py`` says whether
-anybody receives Django's. ``admin_emails.py`` reads the setting ``ADMINS`` for alerts and their system check.
+- ``ids.py`` generates job ids, ``timestamps.py`` converts datetimes, and ``durations.py`` formats durations.
+- ``why_messages.py`` has the sentences of ``why()``.
+- ``internal_signals.py`` has the private signals for ``contrib``.
+- ``task_receivers.py`` checks whether Django's task signals have receivers.
+- ``admin_emails.py`` reads the ``ADMINS`` setting for alerts and their system check.
 """

@@ -1,4 +1,4 @@
-"""Reads the addresses in ``ADMINS``."""
+"""Reads the email addresses in the ``ADMINS`` setting."""
 
 from collections.abc import Iterable
 
@@ -11,7 +11,7 @@ def admin_addresses() -> list[str]:
     """Return the addresses. Raises ImproperlyConfigured if there are none, or if an entry can't be used.
 
     Django 5.2 mails only to (name, address) pairs, and 6.0 wants plain addresses. An alert must not be lost
-    over that difference, so both forms count on every version.
+    over that difference, so both forms are accepted on every version.
     """
     admins: object = settings.ADMINS
     if not admins:

@@ -1,4 +1,4 @@
-"""Measures durations and writes them for people."""
+"""Computes durations, and formats them for display."""
 
 from datetime import datetime, timedelta
 
@@ -9,17 +9,17 @@ from django_backwave.base.timestamps import to_utc
 NOTHING = "\N{EN DASH}"
 
 
-#: Longer durations are shown as this many seconds. A row that was written by hand may say more, or NaN.
+#: Longer durations are capped to this value. A row that was edited by hand may hold more, or NaN.
 LONGEST = 1e12
 
 
 def seconds_between(start: datetime, end: datetime) -> float:
-    """Return the seconds from one instant to another, where each may be aware or naive, as rows have them."""
+    """Return the seconds from ``start`` to ``end``. Each may be aware or naive, as read from a row."""
     return (to_utc(end) - to_utc(start)).total_seconds()
 
 
 def duration(seconds: float | None) -> str:
-    """Return a duration by its two largest units."""
+    """Format a duration with its two largest units, such as "2 h 5 min"."""
     if seconds is None:
         return NOTHING
     seconds = max(0.0, min(LONGEST, seconds))
@@ -39,6 +39,5 @@ def _in_units(seconds: int) -> str:
         (last, _("%(count)d s")),
     )
     first = next((i for i, (count, text) in enumerate(parts) if count), len(parts) - 1)
-    return " ".join(text % {"count": count} for count, text in parts[first : first + 2] if count) or _(
-        "%(count)d s"
-    ) % {"count": 0}
+    shown = " ".join(text % {"count": count} for count, text in parts[first : first + 2] if count)
+    return shown or _("%(count)d s") % {"count": 0}

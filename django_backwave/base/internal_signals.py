@@ -1,4 +1,4 @@
-"""The signals by which the adapters in ``contrib`` hear from the kernel. They are not public."""
+"""Private signals through which the kernel notifies the adapters in ``contrib``."""
 
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -6,11 +6,11 @@ from typing import Any
 
 from django.dispatch import Signal
 
-#: Sent with ``job``, a ``GivenUp``, after the job's end is written. A runner sends it before that write,
+#: Sent with ``job``, a ``GivenUpJob``, after the job's end is written. A runner sends it before that write,
 #: because only the runner has the exception. Unlike ``task_finished`` it needs no query.
 given_up = Signal()
 
-#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up with a
+#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up after a
 #: failure that their handlers have not reported. It is sent inside the transaction, if there is one.
 cut_short = Signal()
 

@@ -1,4 +1,4 @@
-"""Whether anybody receives one of Django's task signals. Building a result for nobody would cost each job."""
+"""Checks whether Django's task signals have receivers, so that no result object is built needlessly."""
 
 import logging
 from typing import Any
@@ -13,18 +13,15 @@ from django_backwave.core.states import JobState
 
 
 def is_signalled(schema: str | None) -> bool:
-    """Whether Django's task signals are sent for jobs with this schema. A Celery task has Celery's.
+    """Whether Django's task signals are sent for jobs with this schema. Celery tasks use Celery's signals.
 
-    The row decides, and not the task, because a worker that doesn't know the task may end its job.
+    This depends on the row, not on the task, because a worker that doesn't know the task may end its job.
     """
     return schema != celery.SCHEMA
 
 
 def enqueues_are_heard() -> bool:
-    """Whether ``task_enqueued`` has a receiver.
-
-    Django's own log lines count if they are written anywhere.
-    """
+    """Whether ``task_enqueued`` has a receiver, or Django's log line for it is written."""
     return has_listeners(task_enqueued) or _is_written(logging.DEBUG)
 
 
@@ -47,8 +44,8 @@ def end_is_heard(state: JobState) -> bool:
 def _is_written(level: int) -> bool:
     """Whether Django's own log line would reach a handler.
 
-    By default the level INFO is on, and the one handler for it writes only in development: then nobody should
-    pay for what nobody sees.
+    Checking the level is not enough. By default INFO is enabled, but its only handler writes nothing unless
+    DEBUG is on.
     """
     if not tasks_logger.isEnabledFor(level):
         return False
@@ -57,11 +54,11 @@ def _is_written(level: int) -> bool:
         if any(level >= handler.level and _lets_pass(handler) for handler in logger.handlers):
             return True
         logger = logger.parent if logger.propagate else None
-    return level >= logging.WARNING and not tasks_logger.hasHandlers()  # the last resort of `logging`
+    return level >= logging.WARNING and not tasks_logger.hasHandlers()  # ``logging.lastResort`` writes it
 
 
 def _lets_pass(handler: logging.Handler) -> bool:
-    """Whether a handler's filters let lines pass, as far as they look at DEBUG and not at the line."""
+    """Whether a handler's ``RequireDebugTrue`` and ``RequireDebugFalse`` filters let records pass."""
     known = (one for one in handler.filters if isinstance(one, RequireDebugTrue | RequireDebugFalse))
     return all(one.filter(_NO_RECORD) for one in known)
 
@@ -70,7 +67,7 @@ _NO_RECORD = logging.makeLogRecord({})
 
 
 def has_listeners(signal: Signal) -> bool:
-    """Whether anybody listens, besides the receivers that write Django's own log lines."""
+    """Whether a signal has any receiver other than those in ``_IGNORED_RECEIVER_IDS``."""
     return any(entry[0][0] not in _LOG_KEYS for entry in signal.receivers)
 
 
@@ -81,7 +78,7 @@ SET_TASKS = (
 
 
 def warn_if_tasks_are_unset(task_result: Any, **_: Any) -> None:
-    """Receive the enqueues of ``ImmediateBackend``, which is Django's default."""
+    """Warn if ``TASKS`` is not set. Receives the enqueues of ``ImmediateBackend``, Django's default."""
     if not conf.has_tasks():
         name = task_result.task.module_path
         mistakes.warn(
@@ -92,5 +89,5 @@ def warn_if_tasks_are_unset(task_result: Any, **_: Any) -> None:
         )
 
 
-#: The keys under which a signal lists the receivers that write Django's log lines, and the one above.
+#: The receivers that don't count as listeners: Django's own logging receivers, and the warning above.
 _LOG_KEYS = {id(receiver) for receiver in (*LOG_RECEIVERS, warn_if_tasks_are_unset)}

@@ -1,4 +1,4 @@
-"""The sentences that say why a job does not run. The admin, the commands and the log share them."""
+"""The messages that explain why a job is not running. The admin, the commands and the log share them."""
 
 from dataclasses import replace
 from datetime import datetime
@@ -13,7 +13,10 @@ from django_backwave.reasons import Reason
 
 
 def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
-    """Fill in a wording, in the active language. It shows the value ``seconds`` as ``time``."""
+    """Build a ``Reason`` from the template with the key ``wording``, in the active language.
+
+    The value ``seconds`` is formatted as a duration for the placeholder ``time``.
+    """
     text, remedy, act, operation = WORDINGS.get(wording) or SUMMARIES[wording]
     until, seconds = until and to_utc(until), values.get("seconds")
     shown = {name: _shown(value) for name, value in values.items()}
@@ -32,27 +35,27 @@ def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> 
 
 
 def for_celery(said: Reason) -> Reason:
-    """Return a reason with the remedy that holds for a Celery task."""
+    """Return the reason with its remedy replaced by the Celery version, if there is one."""
     return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
 
 
 def for_sqlite(said: Reason) -> Reason:
-    """Return a reason whose advice to add workers says when that does not help."""
+    """If the remedy is to add workers, append that this doesn't help atomic jobs on SQLite."""
     return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}") if said.code in _ADD_WORKERS else said
 
 
 def for_write_lock(said: Reason) -> Reason:
-    """Return a reason without its advice to start or add workers, which would only wait for the lock."""
+    """Remove any advice to start or add workers, which would only wait for SQLite's write lock."""
     return replace(said, remedy="") if said.code in _START_WORKERS | _ADD_WORKERS else said
 
 
 def with_pending_cancel(said: Reason) -> Reason:
-    """Return a reason about a job whose worker is gone, with a word on the cancel that waits for it."""
+    """Append a sentence saying that a cancel is pending. Used for a job whose worker is gone."""
     return replace(said, text=f"{said.text} {_PENDING_CANCEL}")
 
 
 def visible(text: str) -> str:
-    """Quote a name whose spaces would not be seen, or whose control characters a terminal would obey."""
+    """Quote a string that has leading or trailing spaces, or control characters that affect a terminal."""
     return text if text == text.strip() and text.isprintable() else repr(text)
 
 
@@ -68,7 +71,7 @@ def _shown(value: Any) -> Any:
 
 
 class Wording(NamedTuple):
-    """The texts of a cause. ``operation`` names the function of ``operations`` that is its remedy."""
+    """The message templates for one reason. ``operation`` names the function in ``operations`` to fix it."""
 
     text: Any
     remedy: Any = ""
@@ -93,11 +96,17 @@ _FREE_STRANDED = _(
     "cancel."
 )
 
-#: The codes whose remedy is to add workers, and those whose remedy is to start one or see to it.
+#: The reason codes whose remedy is to add workers.
 _ADD_WORKERS = {"slots-busy", "behind", "late"}
+
+#: The reason codes whose remedy is to start a worker, or to check an existing one.
 _START_WORKERS = {
-    *("no-worker", "queue-unserved", "lease-lapsed", "after-untold"),
-    *("schedule-unserved", "schedule-late"),
+    "no-worker",
+    "queue-unserved",
+    "lease-lapsed",
+    "after-untold",
+    "schedule-unserved",
+    "schedule-late",
 }
 
 _CELERY_REMEDIES = {
@@ -112,7 +121,7 @@ _CELERY_REMEDIES = {
     ),
 }
 
-#: By code. A suffix after "/" marks another wording of the same code.
+#: The templates by reason code. A suffix after "/" marks a variant of the same code.
 WORDINGS = {
     # No usable row.
     "no-row": Wording(_("The database %(database)s has no job with this id."), _GONE, act=True),
@@ -656,7 +665,7 @@ WORDINGS = {
     "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
 }
 
-#: The sentences of monitoring and the admin that ``why()`` never returns.
+#: Templates that only monitoring and the admin use. ``why()`` never returns these.
 SUMMARIES = {
     "stranded": Wording(
         ngettext_lazy(

@@ -1,6 +1,7 @@
-"""All that differs between operating systems. No other module asks which one it runs on.
+"""All code that differs between operating systems. No other package checks which system it runs on.
 
-``posix.py`` and ``windows.py`` export the same names, and the first documents them.
+``posix.py`` and ``windows.py`` export the same names, which ``posix.py`` documents. The two
+``*_subprocesses.py`` files track a runner's subprocesses, and ``linux.py`` has what macOS lacks.
 """
 
 import sys

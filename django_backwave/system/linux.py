@@ -1,4 +1,4 @@
-"""What only Linux can do: tell the state of other processes, signal one at our death, and probe a socket."""
+"""Linux-only features: process state from ``/proc``, signals on a parent's death, and TCP socket options."""
 
 import os
 import socket
@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Self
 
-#: The beginning of ``struct tcp_info``, of which it reads ``tcpi_retransmits`` and ``tcpi_last_ack_recv``.
+#: The start of ``struct tcp_info``. It unpacks ``tcpi_retransmits`` and ``tcpi_last_ack_recv``.
 _TCP_INFO = struct.Struct("=2xB53xI")
 
 #: Fewer retransmissions in a row happen on a healthy network too.
@@ -18,7 +18,7 @@ _FAILED_RETRANSMISSIONS = 3
 class Stat(NamedTuple):
     """Some fields of ``/proc/PID/stat``."""
 
-    is_dead: bool  # only its main thread, if it has others
+    is_dead: bool  # refers to the main thread only; other threads may still run
     parent: int
     group: int
     threads: int
@@ -26,18 +26,18 @@ class Stat(NamedTuple):
 
     @classmethod
     def of(cls, pid: int) -> Self:
-        """Read them. Raises OSError."""
+        """Read the fields for a process. Raises OSError."""
         return cls.parse(Path(f"/proc/{pid}/stat").read_bytes())
 
     @classmethod
     def parse(cls, line: bytes) -> Self:
-        """Take them from the file's content."""
+        """Parse the content of a ``stat`` file."""
         fields = line.rpartition(b")")[2].split()  # the program's name may have spaces and brackets
         return cls(fields[0] in (b"Z", b"X"), *(int(fields[each]) for each in (1, 2, 17, 19)))
 
 
 class Life:
-    """Whether a process still runs. Its file stays open, so a later one with its id is not taken for it."""
+    """Tells whether a process has exited. Its ``stat`` file stays open, so a reused pid can't mislead."""
 
     def __init__(self, pid: int) -> None:
         self._stat: int | None = None
@@ -46,7 +46,7 @@ class Life:
 
     @property
     def is_over(self) -> bool:
-        """Whether all of its threads have ended."""
+        """Whether all threads of the process have ended."""
         if self._stat is None:
             return True
         try:
@@ -56,7 +56,7 @@ class Life:
         return stat.is_dead and stat.threads <= 1
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the ``stat`` file."""
         if self._stat is not None:
             os.close(self._stat)
             self._stat = None
@@ -71,23 +71,27 @@ def is_caught(number: int) -> bool:
 
 
 def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
-    """Make an idle socket fail once its peer misses some probes. Return False if it has its own settings."""
+    """Set TCP keepalive options, and return whether they were set.
+
+    A socket is left unchanged if its keepalives are turned off, or already have custom settings.
+    """
     if sys.platform == "linux":
         tcp = socket.IPPROTO_TCP
-        ours = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
+        options = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
         with suppress(OSError), socket.socket() as fresh:  # a Unix socket has no such options
             is_on = end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-            if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in ours):
-                for option, value in ours.items():
+            if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in options):
+                for option, value in options.items():
                     end.setsockopt(tcp, option, value)
                 return True
     return False
 
 
 def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
-    """Whether a socket keeps resending data to a peer that has acknowledged nothing for so many seconds.
+    """Whether a socket keeps resending data to a peer that has acknowledged nothing for ``seconds``.
 
-    A peer that only stops reading gets probes, and no data. A socket's own ``TCP_USER_TIMEOUT`` comes first.
+    A peer that merely stops reading doesn't count, because it is sent probes instead of data. The result is
+    always False for a socket that has its own ``TCP_USER_TIMEOUT``.
     """
     if sys.platform == "linux":
         with suppress(OSError, struct.error):
@@ -101,11 +105,14 @@ def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
 
 
 def signal_when_cut(tether: int, pid: int, number: int) -> None:
-    """Make Linux signal a process, or the group ``-pid``, when a pipe's other end closes, as at our death."""
+    """Make Linux signal a process when the other end of the pipe ``tether`` closes, as when its owner dies.
+
+    A negative ``pid`` names a process group.
+    """
     if sys.platform == "linux":
         import fcntl
 
-        with suppress(OSError):  # a sandbox may not have it
+        with suppress(OSError):  # a sandbox may not support these calls
             fcntl.fcntl(tether, fcntl.F_SETOWN, pid)
             fcntl.fcntl(tether, fcntl.F_SETSIG, number)
             fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)

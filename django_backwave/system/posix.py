@@ -79,17 +79,17 @@ __all__ = [
 #: The signals that ask for a clean stop.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-#: Those that do so too, unless the project has a use for them. They never end a process at once.
+#: Further stop signals, unless the project handles them. A repeated one never forces an immediate exit.
 OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGHUP, signal.SIGQUIT)
 
-#: Those that scripts send to other workers, for example after rotating their logs. We have no use for them.
+#: Signals that scripts send to other kinds of worker, for example after rotating logs. Workers ignore them.
 USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 
-#: Whether a worker and its runner can both read from one socket, which the permits of a batch need.
+#: Whether a worker and its runner can both read from one socket, which a batch needs for its permits.
 CAN_BATCH: bool = True
 
 
-#: Seconds of CPU time between two calls by ``interrupting``.
+#: The CPU time between two calls of the function given to ``interrupt_after``.
 INTERRUPT_EVERY = 0.25
 
 _ENVIRONMENT = Path("/proc/self/environ")
@@ -99,17 +99,17 @@ at_fork = os.register_at_fork
 
 
 def why_no_workers() -> str | None:
-    """Return why no worker can run in this Python, if none can."""
+    """Return why this Python can't run a worker, or None if it can."""
     return None
 
 
 def can_fork() -> bool:
-    """Whether this system bears a fork without an exec, and shows the worker processes of others."""
+    """Whether forking without an exec is safe here, and ``/proc`` lets the worker watch other processes."""
     return sys.platform == "linux" and os.path.exists("/proc/self/stat")
 
 
 def strftime(at: datetime, pattern: str) -> str:
-    """Format a time by a user's pattern, which may drop zeros with ``%-d``. Raises ValueError."""
+    """Format a time with a user's pattern, which may use ``%-d`` to omit zeros. Raises ValueError."""
     return at.strftime(pattern)
 
 
@@ -126,17 +126,17 @@ def environment_at_start() -> dict[str, str] | None:
 
 
 def split_command(text: str) -> list[str]:
-    """Return the words of a command line. Raises ValueError."""
+    """Split a command line into its arguments. Raises ValueError."""
     return shlex.split(text)
 
 
 def quoted(word: str) -> str:
-    """Return a word as one types it in this system's shells."""
+    """Quote an argument for this system's shell."""
     return shlex.quote(word)
 
 
 def in_shell(text: str) -> str:
-    """Return the command line that gives another one to a shell."""
+    """Return a command line that runs ``text`` in a shell."""
     return f"sh -c {shlex.quote(text)}"
 
 
@@ -148,13 +148,13 @@ def start(
     apart: bool = False,
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Start a child that inherits the ``handles``. ``apart`` keeps Ctrl-C from it. Raises OSError."""
+    """Start a child that inherits the ``handles``. With ``apart``, Ctrl-C won't reach it. Raises OSError."""
     return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
 
 
 def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
-    """Start a program that is ended if this process dies; not on macOS. Raises OSError."""
-    tether, _ = os.pipe()  # the other end stays open for as long as we live
+    """Start a subprocess that is terminated if this process dies (except on macOS). Raises OSError."""
+    tether, _ = os.pipe()  # the write end stays open until this process exits
     try:
         process = subprocess.Popen(command, pass_fds=[tether])  # noqa: S603
         signal_when_cut(tether, process.pid, signal.SIGTERM)
@@ -164,12 +164,12 @@ def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
 
 
 def become_runner() -> None:
-    """Prepare a child that was started ``apart`` for running handlers, and for ``die_with_programs``."""
-    with suppress(OSError):  # short of memory, Linux should kill this process and not the worker
+    """Prepare a child started with ``apart`` to run handlers, and for ``kill_self_and_subprocesses``."""
+    with suppress(OSError):  # when out of memory, Linux should kill this process and not the worker
         Path("/proc/self/oom_score_adj").write_text("1000")
 
 
-# Watching and ending them.
+# Watching and stopping processes.
 
 
 def is_orphan(parent: int) -> bool:
@@ -178,7 +178,7 @@ def is_orphan(parent: int) -> bool:
 
 
 def is_running(pid: int) -> bool:
-    """Whether one of ``children_of`` still runs."""
+    """Whether a process that ``children_of`` has returned is still running."""
     with suppress(OSError):
         return not Stat.of(pid).is_dead
     return False
@@ -192,36 +192,36 @@ def children_of(pid: int) -> set[int]:
 
 
 def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
-    """Make a child stop with us. ``was_signalled``: whether one of the ``STOP_SIGNALS`` is why we stop."""
+    """Make a child stop along with this process. ``was_signalled``: a stop signal has caused the stop."""
     process.terminate()
 
 
 def hear_stop() -> None:
-    """In a child: let ``pass_on_stop`` arrive as SIGTERM, as it does here anyway."""
+    """In a child, make ``forward_stop`` arrive as SIGTERM. On POSIX that needs no setup."""
 
 
 def terminate(pid: int) -> None:
-    """Ask a process to end, unless it is gone."""
+    """Send SIGTERM to a process, unless it has already exited."""
     with suppress(ProcessLookupError, PermissionError):
         os.kill(pid, signal.SIGTERM)
 
 
 def kill(pid: int) -> None:
-    """Kill a process, unless it is gone."""
+    """Kill a process, unless it has already exited."""
     with suppress(ProcessLookupError, PermissionError):
         os.kill(pid, signal.SIGKILL)
 
 
 def die_with_programs() -> None:
-    """Kill this runner and the programs that it has started."""
+    """Kill this runner and the subprocesses that it has started."""
     os.killpg(os.getpid(), signal.SIGKILL)
 
 
 def describe_exit(code: int) -> str:
-    """Return what the ``returncode`` of a process says, to follow "it"."""
+    """Describe a process's ``returncode`` as a phrase, such as "exited with code 1"."""
     if code >= 0:
         return f"exited with code {code}"
-    names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
+    names = {each.value: each.name for each in signal.Signals}  # not every signal has a name
     hint = ", perhaps because the system ran out of memory" if -code == signal.SIGKILL else ""
     return f"died of signal {names.get(-code, -code)}{hint}"
 
@@ -230,15 +230,18 @@ def describe_exit(code: int) -> str:
 
 
 class SocketPair:
-    """Our end is ``near``, and a child inherits the other as ``handle``."""
+    """A socket pair to a child. This process uses ``near``, and the child inherits ``handle``."""
 
-    def __init__(self, ours: ExitStack, theirs: ExitStack) -> None:
-        """Close ``theirs`` after ``hand_over``, and ``ours`` after the child's end. Raises OSError."""
+    def __init__(self, parent_files: ExitStack, child_files: ExitStack) -> None:
+        """Create the pair. Raises OSError.
+
+        The caller must close ``child_files`` after ``hand_over``, and ``parent_files`` after the child exits.
+        """
         near, far = socket.socketpair()
-        self.near, self.handle = ours.enter_context(near), theirs.enter_context(far).fileno()
+        self.near, self.handle = parent_files.enter_context(near), child_files.enter_context(far).fileno()
 
     def hand_over(self, pid: int) -> None:
-        """Call it once the child has started. Raises OSError."""
+        """Pass the other end to the started child. On POSIX it is already inherited. Raises OSError."""
 
 
 def inherited_socket(handle: int) -> socket.socket:
@@ -253,8 +256,8 @@ def twin_socket(handle: int) -> socket.socket:
 
 
 def nameless_file() -> IO[bytes]:
-    """Return an empty file that is gone when all processes have closed it."""
-    if hasattr(os, "memfd_create"):  # a container may have no folder to write to
+    """Return an empty temporary file that is deleted when all processes have closed it."""
+    if hasattr(os, "memfd_create"):  # preferred, because a container may have no writable directory
         return open(os.memfd_create("backwave"), "r+b", buffering=0)
     return tempfile.TemporaryFile(buffering=0)
 
@@ -265,12 +268,12 @@ def handle_of(descriptor: int) -> int:
 
 
 def descriptor_of(handle: int) -> int:
-    """In the child: return the descriptor of such a file."""
+    """In the child: return the file descriptor for a number from ``handle_of``."""
     return handle
 
 
 def keep_from_children(handle: int) -> None:
-    """Keep an inherited file from the programs that this process starts."""
+    """Prevent this process's subprocesses from inheriting a file that it has inherited itself."""
     os.set_inheritable(handle, False)
 
 
@@ -280,7 +283,7 @@ def read_at(descriptor: int, most: int, position: int) -> bytes:
 
 
 def waiter(end: socket.socket) -> Callable[[float | None], object]:
-    """Return a function that waits at most so many seconds for a socket, and tells whether it is readable."""
+    """Return a function that waits for the socket with a timeout, and returns whether it is readable."""
     readable = select.poll()  # select() fails for a descriptor above 1,023
     readable.register(end, select.POLLIN)
     return lambda seconds: readable.poll(None if seconds is None else seconds * 1000)
@@ -292,7 +295,7 @@ def read(end: socket.socket, most: int) -> bytes:
 
 
 def write_at_once(end: socket.socket, data: bytes) -> int:
-    """Write what fits, and return how much. It is quicker than ``send``, which would first poll for room."""
+    """Write the bytes that fit, and return their count. Faster than ``send``, which polls for room first."""
     try:
         return os.write(end.fileno(), data)
     except BlockingIOError:
@@ -303,18 +306,18 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 
 
 def has_default_action(number: int) -> bool:
-    """Whether a signal is neither handled nor ignored. Only Linux tells of ``faulthandler.register``."""
+    """Whether a signal is neither handled nor ignored. ``faulthandler.register`` is only seen on Linux."""
     return signal.getsignal(number) is signal.SIG_DFL and not is_caught(number)
 
 
 def catch_without_effect(number: int) -> None:
-    """Give a signal a handler that does nothing, and that interrupts no system call which can be resumed."""
+    """Give a signal a handler that does nothing. Interrupted system calls are restarted where possible."""
     signal.signal(number, lambda *_: None)
     signal.siginterrupt(number, False)
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:
-    """Block these signals too in this thread, and return the mask before."""
+    """Add these signals to this thread's blocked signals, and return the previous mask."""
     before: set[int] = _signal.pthread_sigmask(_signal.SIG_BLOCK, numbers)
     return before
 
@@ -325,27 +328,28 @@ def set_signal_mask(mask: set[int]) -> None:
 
 
 def pending_signals() -> set[int]:
-    """Return the signals that have come while they were blocked."""
+    """Return the signals that have arrived while they were blocked."""
     pending: set[int] = _signal.sigpending()
     return pending
 
 
 def unused_timers() -> list[int]:
-    """Return the timers of this process that don't run."""
+    """Return this process's interval timers that are not running."""
     timers = signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
     return [timer for timer in timers if not signal.getitimer(timer)[0]]
 
 
 def stop_timers(timers: Iterable[int]) -> None:
-    """Stop these timers."""
+    """Stop the given interval timers."""
     for timer in timers:
         signal.setitimer(timer, 0)
 
 
 def die_with_stack(stack: int) -> None:
-    """Make ``STACK_SIGNAL`` write the stack to a descriptor, and end the process.
+    """Make ``STACK_SIGNAL`` write the stack to the file descriptor ``stack``, and then end the process.
 
-    The signal interrupts system calls. If the handler went on, its C code could take that for their end.
+    The process must end because the signal interrupts system calls, which C code in the job's handler could
+    mistake for their completion.
     """
     assert STACK_SIGNAL is not None  # noqa: S101 - only Windows has none
     faulthandler.unregister(STACK_SIGNAL)  # or faulthandler would not notice that its handler was replaced
@@ -355,22 +359,23 @@ def die_with_stack(stack: int) -> None:
 
 @contextmanager
 def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
-    """Call a function in the main thread after some seconds, and perhaps at other times, whatever it does.
+    """Call ``interrupt`` in the main thread after ``after`` seconds, even if the block is busy or waiting.
 
-    It uses SIGUSR1, as Celery does, which leaves SIGALRM to the block.
+    The function may also be called at other times. This uses SIGUSR1, as Celery does, so that the block can
+    use SIGALRM.
     """
     timer = threading.Timer(after, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
     timer.daemon = True
     before = {number: signal.signal(number, interrupt) for number in (signal.SIGUSR1, signal.SIGVTALRM)}
-    # The timer's thread can't run while the block keeps the interpreter lock, as in a regular expression.
-    # Such code uses the processor, so a timer of CPU time calls too.
+    # The timer's thread can't run while the block holds the GIL, as in a slow regular expression. Such code
+    # uses CPU time, so a CPU timer calls the function too.
     profiler = signal.setitimer(signal.ITIMER_VIRTUAL, INTERRUPT_EVERY, INTERRUPT_EVERY)
     timer.start()
     try:
         yield
     finally:
         timer.cancel()
-        timer.join()  # a signal that came after the handler is gone would end the process
+        timer.join()  # a signal arriving after its handler is removed would kill the process
         signal.setitimer(signal.ITIMER_VIRTUAL, *profiler)
         for number, handler in before.items():
             signal.signal(number, handler)
@@ -380,7 +385,7 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
 
 
 def resident() -> int:
-    """Return this process's resident bytes. macOS tells only the most that there ever were."""
+    """Return this process's resident memory in bytes. On macOS, return the peak instead."""
     try:
         return _resident(_STATM)
     except OSError:
@@ -389,7 +394,7 @@ def resident() -> int:
 
 
 def resident_of(pid: int) -> int:
-    """Return the resident bytes of another process; 0 if it has ended, and outside Linux."""
+    """Return another process's resident memory in bytes. Return 0 if it has exited, or outside Linux."""
     try:
         return _resident(f"/proc/{pid}/statm")
     except OSError:
@@ -397,7 +402,7 @@ def resident_of(pid: int) -> int:
 
 
 def private_of(pid: int) -> int:
-    """Return the resident bytes that another process shares with none. That takes milliseconds."""
+    """Return another process's resident memory that is not shared, in bytes. This takes milliseconds."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as file:
             return 1024 * sum(int(line.split()[1]) for line in file if line.startswith("Private_"))

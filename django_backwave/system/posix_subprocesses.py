@@ -1,8 +1,8 @@
-"""Finds and kills the programs that a runner has started, on Linux and macOS.
+"""Finds and kills the subprocesses that a runner has started, on Linux and macOS.
 
-All are stopped first. A program that saw its pipe close would take half of its input for the whole. The
-kernel wakes a stopped process group when its parent dies, with a SIGHUP that it may ignore. So a group is
-killed before its parent.
+All of them are suspended with SIGSTOP first. Otherwise one could see its input pipe close, and treat partial
+input as complete. When a suspended process group's parent dies, the kernel resumes the group with a SIGHUP,
+which the group may ignore. So a group is killed before its parent.
 """
 
 import os
@@ -15,47 +15,47 @@ from pathlib import Path
 
 from django_backwave.system.linux import Stat, signal_when_cut
 
-#: At this signal a runner writes its stack and dies. A handler that caught it would go on, so we take a
-#: real-time signal, which programs hardly use, where the system has one.
+#: This signal makes a runner write its stack and die. A job's handler that caught it would keep running, so a
+#: rarely used real-time signal is chosen where the system has one.
 STACK_SIGNAL: int | None = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
 
-#: At this signal it raises ``Stopped`` in its handler. Only on Linux.
+#: This signal makes a runner raise ``Stopped`` in the job's handler. Linux only.
 UNWIND_SIGNAL: int | None = signal.SIGRTMIN + 10 if sys.platform == "linux" else None
 
 
 class Programs:
-    """The other processes of a runner's session. Some leave its group, as timeout(1) does.
+    """The other processes in a runner's session. Some leave its process group, as timeout(1) does.
 
-    macOS doesn't list them, so there only ``kill_with_runner`` reaches those of its group.
+    macOS can't list them. There, only ``kill_with_runner`` works, and only for the runner's own group.
     """
 
     def __init__(self, runner: int, tether: int) -> None:
-        """``tether``: a pipe that the runner has inherited, and whose other end closes at our death.
+        """Arrange for the runner's process group to be killed when this process dies. Raises OSError.
 
-        All are killed then. The runner's guard does that too, but not while a handler keeps the interpreter
-        lock. Raises OSError.
+        ``tether`` is a pipe that the runner has inherited, whose other end this process holds. The runner's
+        guard thread also kills the group, but it can't run while a handler holds the GIL.
         """
         self._runner = runner
         signal_when_cut(tether, -runner, signal.SIGKILL)
 
     def pids(self) -> set[int]:
-        """Return their ids, with those of descendants that have left the session."""
+        """Return the subprocesses' ids, including descendants that have left the session."""
         return _with_descendants(_session(self._runner)) - {self._runner}
 
     def any_started(self, *, since: float) -> bool:
-        """Whether one of them has started since an instant of ``time.monotonic``."""
+        """Whether a running subprocess was started after ``since``, a value of ``time.monotonic``."""
         for pid in _session(self._runner) - {self._runner}:
             with suppress(OSError):
                 stat = Stat.of(pid)
                 born = (stat.started + 1) / os.sysconf("SC_CLK_TCK")
-                # The clocks are read in this order so that a pause between them can't hide a program.
+                # The clocks are read in this order so that a pause between the reads can't hide a subprocess.
                 ahead = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
                 if not stat.is_dead and born >= since + ahead:
                     return True
         return False
 
     def kill(self) -> None:
-        """Kill them, and not the runner."""
+        """Kill the subprocesses, but not the runner."""
         frozen = _freeze(self._runner)
         for group in _groups_before_their_parents(frozen):
             if group != self._runner:
@@ -63,34 +63,34 @@ class Programs:
         _send(signal.SIGKILL, frozen)
 
     def kill_with_runner(self, wait: Callable[[], object]) -> None:
-        """Kill them and the runner. ``wait`` waits for the runner's end."""
-        _signal_group(self._runner, signal.SIGSTOP)  # the handler must not see its programs end
+        """Kill the subprocesses and the runner. ``wait`` must block until the runner has exited."""
+        _signal_group(self._runner, signal.SIGSTOP)  # the handler must not see its subprocesses die
         self.kill()
         _signal_group(self._runner, signal.SIGKILL)
-        self.kill()  # the programs that it has started meanwhile
+        self.kill()  # again, for any subprocesses that were started meanwhile
         wait()
         end = time.monotonic() + 1.0
-        # Only a worker that is PID 1 inherits the programs, and must reap them.
+        # If the worker is PID 1, it inherits the dead subprocesses, and must reap them.
         with suppress(ChildProcessError):
             while time.monotonic() < end:
                 if not os.waitpid(-self._runner, os.WNOHANG)[0]:
                     time.sleep(0.005)
 
     def signal_runner(self, number: int, send: Callable[[int], object]) -> None:
-        """Give the runner its last signal by ``send``, so that no program sees it react."""
+        """Send the runner a final signal through ``send``, without letting any subprocess see it react."""
         if number == STACK_SIGNAL:
-            # Programs in the runner's own group stay stopped when it dies. Its end would wake the others.
+            # Subprocesses in the runner's own group stay suspended when it dies. Other groups would resume.
             groups = _groups_before_their_parents(_freeze(self._runner))
             if all(group == self._runner for group in groups):
                 send(number)
                 return
-        send(signal.SIGSTOP)  # the handler must not see its programs end
+        send(signal.SIGSTOP)  # the handler must not see its subprocesses die
         self.kill()
         send(number)
         send(signal.SIGCONT)
 
     def close(self) -> None:
-        """Let go of them, after ``kill_with_runner``."""
+        """Release resources after ``kill_with_runner``. On POSIX there are none."""
 
 
 def _signal_group(group: int, number: signal.Signals) -> None:
@@ -100,7 +100,7 @@ def _signal_group(group: int, number: signal.Signals) -> None:
 
 def _freeze(runner: int) -> set[int]:
     frozen: set[int] = set()
-    for _ in range(10):  # they may have forked meanwhile
+    for _ in range(10):  # repeat, because a process may have forked meanwhile
         if not (found := _session(runner) - frozen - {runner}):
             break
         _send(signal.SIGSTOP, found)
@@ -135,7 +135,7 @@ def _send(number: signal.Signals, pids: set[int]) -> None:
 
 
 def _with_descendants(pids: set[int]) -> set[int]:
-    """Add the programs that have left the session, as a browser does under Playwright."""
+    """Add all descendants, which may have left the session, as a browser does under Playwright."""
     found, left = set(pids), list(pids)
     while left:
         with suppress(OSError):

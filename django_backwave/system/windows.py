@@ -87,10 +87,10 @@ STACK_SIGNAL: int | None = None
 UNWIND_SIGNAL: int | None = None
 CAN_BATCH: bool = False
 
-#: From this exit code on, a process has died of an exception of the system.
+#: Exit codes from this value upwards mean that the process died of a system exception.
 _CRASHED = 0xC0000000
 
-#: The job objects of ``start_tied``, by the id of the first process.
+#: The job objects that ``start_tied_process`` has created, by the id of the started process.
 _tied: dict[int, Programs] = {}
 
 _watched = cache(Life)
@@ -101,7 +101,10 @@ def at_fork(**_: Callable[[], object]) -> None:
 
 
 def why_no_workers() -> str | None:
-    """Before Python 3.13 the clock ticks every 16 ms, and a worker tells a runner's jobs apart by it."""
+    """Require a 64-bit Python 3.13 or newer.
+
+    In older versions the clock ticks only every 16 ms, and a worker tells a runner's jobs apart by time.
+    """
     bits, (major, minor) = sys.maxsize.bit_length() + 1, sys.version_info[:2]
     if bits == 64 and (major, minor) >= (3, 13):
         return None
@@ -112,12 +115,12 @@ def why_no_workers() -> str | None:
 
 
 def can_fork() -> bool:
-    """Windows can't."""
+    """Return False: Windows can't fork."""
     return False
 
 
 def strftime(at: datetime, pattern: str) -> str:
-    """Windows writes ``%#d`` for ``%-d``."""
+    """Format a time, translating ``%-d`` to Windows' ``%#d``."""
     return at.strftime(re.sub(r"%[%-]", lambda found: found[0].replace("-", "#"), pattern))
 
 
@@ -125,24 +128,24 @@ def strftime(at: datetime, pattern: str) -> str:
 
 
 def environment_at_start() -> dict[str, str] | None:
-    """Windows keeps only the present one."""
+    """Return None: Windows keeps only the current environment."""
     return None
 
 
 def split_command(text: str) -> list[str]:
-    """A backslash is part of a path here, and escapes nothing."""
+    """Split a command line. On Windows a backslash is part of a path, not an escape character."""
     words = shlex.shlex(text, posix=True)
     words.whitespace_split, words.commenters, words.escape = True, "", ""
     return list(words)
 
 
 def quoted(word: str) -> str:
-    """``cmd`` knows only double quotes."""
+    """Quote an argument with double quotes, the only kind that ``cmd`` knows."""
     return word if re.fullmatch(r"[\w.-]+", word) else f'"{word}"'
 
 
 def in_shell(text: str) -> str:
-    """Every Windows has ``cmd``."""
+    """Return a command line that runs ``text`` in ``cmd``, which every Windows has."""
     return f"cmd /c {shlex.quote(text)}"
 
 
@@ -154,14 +157,14 @@ def start(
     apart: bool = False,
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """A process group of its own keeps Ctrl-C from the child, but not Ctrl-Break."""
-    # A virtual environment's python.exe only launches the interpreter, so we would measure and watch the
-    # wrong process. This is how ``multiprocessing`` gets past it.
+    """Start a child. With ``apart`` it gets its own process group, which blocks Ctrl-C but not Ctrl-Break."""
+    # A virtual environment's python.exe only launches the real interpreter, so the worker would measure and
+    # watch the wrong process. Bypass the launcher as ``multiprocessing`` does.
     interpreter = getattr(sys, "_base_executable", sys.executable)
     if command[0] == sys.executable != interpreter:
         command = [interpreter, *command[1:]]
         environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
-    # Unless one standard stream is named, a child gets none of those that are redirected.
+    # A child inherits redirected standard streams only if at least one stream is passed explicitly.
     options.setdefault("stderr", sys.__stderr__ or subprocess.DEVNULL)
     for handle in handles:
         os.set_handle_inheritable(handle, True)
@@ -179,29 +182,32 @@ def start(
 
 
 def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
-    """A job object kills the program, and all that it has started, when this process ends."""
+    """Start a subprocess in a job object, which kills it and its descendants when this process exits."""
     process = start(command, os.environ)
-    with suppress(OSError):  # it has ended already
+    with suppress(OSError):  # the subprocess has already exited
         _tied[process.pid] = Programs(process.pid)
     return process
 
 
 def become_runner() -> None:
-    """Make any end of this process kill its programs, and let no dialog hold it up after a crash."""
+    """Make this process's exit kill its subprocesses, and suppress the dialog that would follow a crash."""
     Programs(os.getpid())
     msvcrt.SetErrorMode(msvcrt.SEM_FAILCRITICALERRORS | msvcrt.SEM_NOGPFAULTERRORBOX)
 
 
-# Watching and ending them.
+# Watching and stopping processes.
 
 
 def is_orphan(parent: int) -> bool:
-    """``getppid`` names a parent even after its end, and ``os.kill(pid, 0)`` would send Ctrl-C."""
+    """Check the parent through a process handle.
+
+    On Windows, ``getppid`` still returns a dead parent's id, and ``os.kill(pid, 0)`` would send Ctrl-C.
+    """
     return _watched(parent).is_over
 
 
 def is_running(pid: int) -> bool:
-    """Ask the job objects, because another process may have the id by now."""
+    """Whether a process still runs. Check the job objects first, because the pid may have been reused."""
     if not any(pid in each.pids() for each in _tied.values()):
         return False
     with closing(Life(pid)) as life:
@@ -209,19 +215,22 @@ def is_running(pid: int) -> bool:
 
 
 def children_of(pid: int) -> set[int]:
-    """Return all descendants of a process of ``start_tied``, and none for any other."""
+    """Return all descendants of a process from ``start_tied_process``, and none for any other process."""
     return _tied[pid].pids() if pid in _tied else set()
 
 
 def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
-    """Ctrl-C has reached the whole console. Else a child is killed, unless it has called ``hear_stop``."""
+    """Set the child's stop event, if it has called ``listen_for_stop``.
+
+    Otherwise kill the child, unless Ctrl-C has caused the stop, which has reached the whole console already.
+    """
     is_asked = process.poll() is None and StopEvent.set_for(process.pid)
     if not (is_asked or was_signalled):
         process.kill()
 
 
 def hear_stop() -> None:
-    """No process can signal a single other one, so a thread waits for an event."""
+    """Start a thread that turns the stop event into SIGTERM. Windows can't signal a single other process."""
     event = StopEvent()
 
     def wait() -> None:
@@ -235,12 +244,12 @@ terminate = kill
 
 
 def die_with_programs() -> None:
-    """The job object of ``become_runner`` kills the programs."""
+    """Kill this process. The job object from ``become_runner`` then kills the subprocesses."""
     kill(os.getpid())
 
 
 def describe_exit(code: int) -> str:
-    """Windows' own documents write the codes of its exceptions in hexadecimal."""
+    """Describe an exit code. Crash codes are in hexadecimal, as in Windows' documentation."""
     return f"crashed with code 0x{code:X}" if code >= _CRASHED else f"exited with code {code}"
 
 
@@ -248,27 +257,28 @@ def describe_exit(code: int) -> str:
 
 
 class SocketPair:
-    """A socket can't be inherited reliably, so the child inherits a pipe with its description.
+    """A socket can't be inherited reliably, so the child inherits a pipe with the ``socket.share`` data.
 
-    We keep both ends open. The pair is TCP, whose reset at a child's death would drop its last messages.
+    This process keeps both ends open. The pair uses TCP, and a reset at the child's death would drop the
+    child's last messages.
     """
 
-    def __init__(self, ours: ExitStack, theirs: ExitStack) -> None:
-        self.near, self._far = map(ours.enter_context, socket.socketpair())
+    def __init__(self, parent_files: ExitStack, child_files: ExitStack) -> None:
+        self.near, self._far = map(parent_files.enter_context, socket.socketpair())
         for end in self.near, self._far:
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         reading, self._writing = os.pipe()
-        theirs.callback(os.close, reading)
-        theirs.callback(os.close, self._writing)
+        child_files.callback(os.close, reading)
+        child_files.callback(os.close, self._writing)
         self.handle = handle_of(reading)
 
     def hand_over(self, pid: int) -> None:
-        """Describe the socket for that process."""
+        """Write the ``socket.share`` data for the child to the pipe."""
         os.write(self._writing, self._far.share(pid))
 
 
 def inherited_socket(handle: int) -> socket.socket:
-    """Read the description."""
+    """Rebuild the socket from the data that ``SocketPair.hand_over`` has written to the pipe."""
     with open(descriptor_of(handle), "rb") as pipe:
         end = socket.fromshare(pipe.read())
     end.set_inheritable(False)
@@ -291,12 +301,12 @@ def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
 
 
 def nameless_file() -> IO[bytes]:
-    """Windows deletes it when its last handle is closed."""
+    """Return a temporary file, which Windows deletes when its last handle is closed."""
     return tempfile.TemporaryFile(buffering=0)
 
 
 def handle_of(descriptor: int) -> int:
-    """A child inherits handles, and no descriptors."""
+    """Return a descriptor's Windows handle. A child inherits handles, not descriptors."""
     return msvcrt.get_osfhandle(descriptor)
 
 
@@ -306,28 +316,28 @@ def descriptor_of(handle: int) -> int:
 
 
 def keep_from_children(handle: int) -> None:
-    """Clear the handle's flag."""
+    """Clear the handle's inheritance flag."""
     os.set_handle_inheritable(handle, False)
 
 
 def read_at(descriptor: int, most: int, position: int) -> bytes:
-    """There is no ``pread``. The child shares the file's position, but has written by now."""
+    """Seek and read, as Windows has no ``pread``. The child shares the position, but has finished writing."""
     os.lseek(descriptor, position, os.SEEK_SET)
     return os.read(descriptor, most)
 
 
 def waiter(end: socket.socket) -> Callable[[float | None], object]:
-    """There is no ``poll``, and ``select`` takes any socket."""
+    """Wait with ``select``. Windows has no ``poll``, and its ``select`` accepts any socket number."""
     return lambda seconds: select.select([end], [], [], seconds)[0]
 
 
 def read(end: socket.socket, most: int) -> bytes:
-    """A socket is no file here."""
+    """Read with ``recv``, because a socket is not a file on Windows."""
     return end.recv(most)
 
 
 def write_at_once(end: socket.socket, data: bytes) -> int:
-    """Leave all of it to ``sendall``."""
+    """Write nothing, so that the caller sends all the data with ``sendall``."""
     return 0
 
 
@@ -335,7 +345,7 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 
 
 def has_default_action(number: int) -> bool:
-    """Only Python's own handlers are known."""
+    """Whether a signal has its default action. Only handlers that Python has set are visible."""
     return signal.getsignal(number) is signal.SIG_DFL
 
 
@@ -345,7 +355,7 @@ def catch_without_effect(number: int) -> None:
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:
-    """Do nothing: each signal comes in a thread of its own."""
+    """Do nothing: Windows delivers each signal in a new thread."""
     return set()
 
 
@@ -354,37 +364,40 @@ def set_signal_mask(mask: set[int]) -> None:
 
 
 def pending_signals() -> set[int]:
-    """Return none: signals can't be blocked."""
+    """Return an empty set: Windows can't block signals."""
     return set()
 
 
 def unused_timers() -> list[int]:
-    """Return none: a process has no timers."""
+    """Return an empty list: Windows has no interval timers."""
     return []
 
 
 def stop_timers(timers: Iterable[int]) -> None:
-    """Do nothing: a process has no timers."""
+    """Do nothing: Windows has no interval timers."""
 
 
 def die_with_stack(stack: int) -> None:
-    """Do nothing: the runner's guard writes the stack."""
+    """Do nothing: on Windows, the runner's guard thread writes the stack."""
 
 
 @contextmanager
 def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
-    """Only SIGINT ends a ``sleep()``, and no signal ends a socket's read or a wait for a lock."""
-    is_ours = False
+    """Interrupt the block with SIGINT, the only signal that ends a ``sleep()`` on Windows.
+
+    No signal interrupts a read from a socket or a wait for a lock.
+    """
+    is_from_timer = False
 
     def fire() -> None:
-        nonlocal is_ours
-        is_ours = True
+        nonlocal is_from_timer
+        is_from_timer = True
         signal.raise_signal(signal.SIGINT)
 
     def handle(*arguments: Any) -> None:
-        nonlocal is_ours
-        if is_ours:
-            is_ours = False
+        nonlocal is_from_timer
+        if is_from_timer:
+            is_from_timer = False
             interrupt()
         elif callable(before):  # somebody has pressed Ctrl-C
             before(*arguments)
@@ -416,6 +429,6 @@ def resident_of(pid: int) -> int:
 
 
 def private_of(pid: int) -> int:
-    """Windows counts private bytes whether they are resident or not, so take the smaller figure."""
+    """Return the smaller of resident and private bytes, as Windows' private bytes include paged-out ones."""
     memory = Memory.of(pid)
     return int(min(memory.resident, memory.private))

@@ -1,4 +1,4 @@
-"""Processes on Windows, by way of kernel32. A *job object* holds a process and all that it starts."""
+"""Manages Windows processes through kernel32. A *job object* groups a process with all its descendants."""
 
 # ruff: noqa: E402
 import sys
@@ -12,24 +12,39 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ctypes import c_size_t, c_uint64, wintypes
 
-#: The exit code of a process that we kill, as a shell shows SIGKILL.
+#: The exit code given to a killed process. It is the code that a POSIX shell shows for SIGKILL.
 KILLED = 137
 
-#: Seconds in which killed programs must be gone.
+#: How long to wait for killed subprocesses to disappear.
 GONE_WITHIN = 5.0
 
-# Rights to a process, classes of information about a job object, and its flags.
-_TERMINATE, _SET_QUOTA, _QUERY, _SYNCHRONIZE = 0x1, 0x100, 0x1000, 0x100000
-_PROCESS_IDS, _EXTENDED_LIMITS = 3, 9
-_BREAKAWAY_OK, _KILL_ON_CLOSE = 0x800, 0x2000
+# Access rights to a process.
+_TERMINATE = 0x1
+_SET_QUOTA = 0x100
+_QUERY = 0x1000
+_SYNCHRONIZE = 0x100000
 
-# The event that asks a process to stop, the right to set it, and a wait without end.
-_STOP_EVENT, _SET_EVENT, _FOREVER = r"Local\django-backwave-stop-{pid}", 0x2, wintypes.DWORD(0xFFFFFFFF)
+# Information classes of a job object.
+_PROCESS_IDS = 3
+_EXTENDED_LIMITS = 9
 
-#: Seconds by which the times of processes, and timers, may be early.
+# Limit flags of a job object.
+_BREAKAWAY_OK = 0x800
+_KILL_ON_CLOSE = 0x2000
+
+#: The name of the event that asks a process to stop.
+_STOP_EVENT = r"Local\django-backwave-stop-{pid}"
+
+#: The access right to set an event.
+_SET_EVENT = 0x2
+
+#: The timeout value for an infinite wait.
+_FOREVER = wintypes.DWORD(0xFFFFFFFF)
+
+#: Process start times and timers may be early by up to this much.
 TICK = 0.02
 
-#: Windows counts the times of processes in these units of a second.
+#: Windows measures process times in units of 100 nanoseconds.
 _UNITS = 10_000_000
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -50,7 +65,7 @@ class _Members(ctypes.Structure):
 
 
 class Memory(ctypes.Structure):
-    """PROCESS_MEMORY_COUNTERS. The longer form repeats ``private``, and Wine leaves it 0 there."""
+    """PROCESS_MEMORY_COUNTERS. The extended struct isn't used, because Wine leaves its extra field at 0."""
 
     _fields_ = (
         ("head", c_uint64),
@@ -63,7 +78,7 @@ class Memory(ctypes.Structure):
 
     @classmethod
     def of(cls, pid: int) -> "Memory":
-        """Return a process's counters; zeros if it has ended."""
+        """Return a process's counters, which are all zero if it has exited."""
         memory = cls()
         with suppress(OSError), _opened(pid, _QUERY) as process:
             _kernel.K32GetProcessMemoryInfo(process, ctypes.byref(memory), ctypes.sizeof(memory))
@@ -71,7 +86,7 @@ class Memory(ctypes.Structure):
 
 
 class Life:
-    """Whether a process still runs. Its handle stays open, so that no other process gets its id."""
+    """Tells whether a process has exited. Its handle stays open, so that its pid can't be reused."""
 
     def __init__(self, pid: int) -> None:
         self._process: wintypes.HANDLE | None = None
@@ -80,7 +95,7 @@ class Life:
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended."""
+        """Whether the process has exited."""
         return self._process is None or _kernel.WaitForSingleObject(self._process, 0) == 0
 
     def close(self) -> None:
@@ -91,7 +106,7 @@ class Life:
 
 
 class Programs:
-    """The other processes of a runner's job object. Windows kills all of them when its owner ends."""
+    """The other processes in a runner's job object. Windows kills them all when the object's owner exits."""
 
     def __init__(self, runner: int, tether: int = -1) -> None:
         """Make the job object. Raises OSError."""
@@ -108,15 +123,15 @@ class Programs:
             raise
 
     def pids(self) -> set[int]:
-        """Return their ids."""
+        """Return the subprocesses' ids."""
         found = _Members()
-        if self._job is not None:  # without one, Windows would tell of the job object around this process
+        if self._job is not None:  # given None, Windows would list the job object of this process
             size = ctypes.sizeof(found)
             _kernel.QueryInformationJobObject(self._job, _PROCESS_IDS, ctypes.byref(found), size, None)
         return set(found.pids[: found.listed]) - {self._runner}
 
     def any_started(self, *, since: float) -> bool:
-        """Whether one of them has started since an instant of ``time.monotonic``."""
+        """Whether a subprocess was started after ``since``, a value of ``time.monotonic``."""
         now, born, other = c_uint64(), c_uint64(), c_uint64()
         _kernel.GetSystemTimeAsFileTime(ctypes.byref(now))
         ahead = now.value / _UNITS - time.monotonic()
@@ -128,7 +143,7 @@ class Programs:
         return False
 
     def kill(self) -> None:
-        """Kill them, and wait until they are gone."""
+        """Kill the subprocesses, and wait until they are gone."""
         end = time.monotonic() + GONE_WITHIN
         while (programs := self.pids()) and time.monotonic() < end:
             for pid in programs:
@@ -136,7 +151,7 @@ class Programs:
             time.sleep(0.005)
 
     def kill_with_runner(self, wait: Callable[[], object]) -> None:
-        """Kill the whole job object at once."""
+        """Kill the runner and its subprocesses by terminating the job object."""
         _kernel.TerminateJobObject(self._job, KILLED)
         self.kill()
         wait()
@@ -146,14 +161,14 @@ class Programs:
         raise NotImplementedError
 
     def close(self) -> None:
-        """Give up the job object, which kills what is left in it."""
+        """Close the job object, which kills any processes left in it."""
         if self._job is not None:
             _kernel.CloseHandle(self._job)
             self._job = None
 
 
 class StopEvent:
-    """A named event, by which another process asks this one to stop. It lives as long as this process."""
+    """A named event that another process sets to ask this one to stop. It lasts until this process exits."""
 
     def __init__(self) -> None:
         """Make the event. Raises OSError."""
@@ -161,12 +176,12 @@ class StopEvent:
         self._event = wintypes.HANDLE(_checked(_kernel.CreateEventW(None, True, False, name)))
 
     def wait(self) -> None:
-        """Wait until it is set."""
+        """Block until the event is set."""
         _kernel.WaitForSingleObject(self._event, _FOREVER)
 
     @staticmethod
     def set_for(pid: int) -> bool:
-        """Set that of another process, and return whether it has one."""
+        """Set another process's stop event, and return whether that process has one."""
         event = wintypes.HANDLE(_kernel.OpenEventW(_SET_EVENT, False, _STOP_EVENT.format(pid=pid)))
         if event.value is None:
             return False
@@ -176,7 +191,7 @@ class StopEvent:
 
 
 def kill(pid: int) -> None:
-    """Kill a process, unless it is gone."""
+    """Kill a process, unless it has already exited."""
     with suppress(OSError), _opened(pid, _TERMINATE) as process:
         _kernel.TerminateProcess(process, KILLED)
 

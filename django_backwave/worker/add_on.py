@@ -1,4 +1,4 @@
-"""What an add-on can do in a worker. ``django_backwave/add_ons.py`` lists the subclasses."""
+"""The base class for an add-on's hooks in a worker. ``django_backwave/add_ons.py`` lists the subclasses."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,35 +11,37 @@ from django_backwave.worker.watched import Watched
 
 
 class Swept(NamedTuple):
-    """Whether a sweep has made jobs due, and whether it has left work."""
+    """The result of a sweep. ``woke``: it made jobs due. ``more``: it has work left."""
 
     woke: bool = False
     more: bool = False
 
 
 class AddOn:
-    """One add-on's part in one worker. Each method does nothing by default."""
+    """The hooks of one add-on in one worker. Each method does nothing by default."""
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
-        """Build everything, and start nothing."""
+        """Create the add-on's objects, without starting any thread."""
         self.runtime = runtime
-        #: The worker runs each in a thread of its own, and ends if one returns before ``runtime.exited``.
+        #: The worker runs each of these in its own thread. If one returns before ``runtime.exited`` is set,
+        #: the worker exits.
         self.threads: list[Watched] = []
-        #: If set, ``sweep`` is only called when this finds a row. The worker asks for all in one statement.
+        #: An optional query. If set, ``sweep`` is called only when the query finds a row. The worker combines
+        #: the queries of all add-ons into one statement.
         self.sweeps_for: Finder | None = None
 
-    # In the main thread.
+    # Called in the main thread.
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Surround the worker's whole run."""
+        """Wrap the worker's whole run in a context manager."""
         yield
 
     def start(self) -> None:
         """Called when the worker is ready, before its threads start."""
 
     def watch(self) -> None:
-        """Called several times a second. It must not block."""
+        """Called several times per second. Must not block."""
 
     def stop(self) -> None:
         """Called when ``runtime.exited`` is set, before the worker waits for its threads."""
@@ -47,13 +49,13 @@ class AddOn:
     def close(self) -> None:
         """Called when the threads have ended."""
 
-    # In the poller's thread, on its connection. No job is claimed meanwhile, so do one bounded slice. An
-    # error fails the whole chore, also the parts of later add-ons, and the poller tries it again.
+    # Called in the poller's thread, on its connection. No job is claimed meanwhile, so do only one bounded
+    # batch. An exception fails the whole sweep or prune, including later add-ons, and the poller retries it.
 
     def sweep(self) -> Swept:
-        """Do work that makes jobs due. It is called every few seconds, and before each scan of a drain.
+        """Do work that makes jobs due. Called every few seconds, and before each scan of a drain.
 
-        While there is ``more``, it is called again at once, and a drain doesn't end.
+        If the result has ``more`` set, this method is called again immediately, and a drain doesn't end.
         """
         return Swept()
 
@@ -61,12 +63,15 @@ class AddOn:
         """Delete old rows, every few minutes. Return whether there may be more."""
         return False
 
-    # In the heartbeat's thread.
+    # Called in the heartbeat's thread.
 
     def closed_queues(self) -> set[str]:
         """Return the queues from which the worker must not claim now."""
         return set()
 
     def announced(self) -> dict[str, Any]:
-        """Return arguments for ``announce()``. The worker's row is written at once if their names change."""
+        """Return extra arguments for ``register_worker()``, which writes the worker's row.
+
+        The row is written immediately when the set of keys changes.
+        """
         return {}

@@ -3,8 +3,8 @@
 import random as _random
 import time
 
-#: Seconds that never go back; they mean nothing outside this process.
+#: Return seconds on a clock that never goes back. The values mean nothing outside this process.
 monotonic = time.monotonic
 
-#: A number in [0, 1).
-random = _random.Random().random  # noqa: S311 - it spreads retries, and keeps no secret
+#: Return a random number in [0, 1).
+random = _random.Random().random  # noqa: S311 - only used for jitter, never for secrets

@@ -1,7 +1,8 @@
-"""Notices that the database's clock may have been ahead, and then has ``store/maintenance/clock_rewind.py`` correct the rows.
+"""Detects that the database's clock may have been ahead, and triggers the correction of stored timestamps.
 
-That reads all pending jobs, so it happens only after a sign: the clock has gone back since the last sweep, or
-the worker has not watched it for a while, as before its start and during an outage.
+``store/maintenance/clock_rewind.py`` corrects the rows. It reads all pending jobs, so it runs only when there
+is a reason: the clock has gone back since the last sweep, or the worker has not checked the clock for a
+while, as at startup or after an outage.
 """
 
 import logging
@@ -12,19 +13,22 @@ from django_backwave.store.maintenance.clock_rewind import Rewinder
 from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 
-#: Seconds without a sweep in which the clock could have gone ahead and back unseen.
+#: After this long without a sweep, the clock could have jumped ahead and back unnoticed.
 UNWATCHED_AFTER = 30.0
 
-#: Seconds between two slices, and between two walks.
-NEXT_SLICE, NEXT_WALK = 6.0, 60.0
+#: The pause between two batches of one scan.
+NEXT_SLICE = 6.0
 
-#: Seconds for which walks are repeated once the clock is known to have gone back. A walk misses rows that are
-#: locked, or not committed yet.
+#: The pause between two full scans.
+NEXT_WALK = 60.0
+
+#: How long scans are repeated once the clock is known to have gone back. A single scan misses rows that are
+#: locked or not committed yet.
 REPEAT_FOR = 900.0
 
 
 class ClockWatch:
-    """Belongs to the poller, which calls both methods in each sweep."""
+    """Decides when to scan for timestamps to correct. The poller calls both methods in each sweep."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._rewinder = runtime, Rewinder(runtime.options.lease)
@@ -34,11 +38,11 @@ class ClockWatch:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a walk has slices left."""
+        """Whether a scan has batches left."""
         return self._rewinder.is_under_way
 
     def saw(self, at: datetime) -> None:
-        """Take the database's time."""
+        """Record the database's current time, and request a scan if the clock may have gone back."""
         now = clock.monotonic()
         if self._last is not None and at < self._last:
             self._next_at, self._repeats_until = -math.inf, now + REPEAT_FOR
@@ -46,11 +50,11 @@ class ClockWatch:
         self._last, self._seen_at = at, now
 
     def rewind(self) -> bool:
-        """Correct the next slice if that is due, and return whether it had any row to correct."""
+        """Correct the next batch if it is due, and return whether any row was corrected."""
         runtime, now, begins = self._runtime, clock.monotonic(), not self.is_under_way
         if now < self._next_at or (begins and not self._needs_walk):
             return False
-        self._next_at = now + NEXT_WALK  # also if it fails, so that other sweeps go through
+        self._next_at = now + NEXT_WALK  # set first, so that a failing batch doesn't fail every sweep
         count = self._rewinder.step(using=runtime.using)
         self._needs_walk &= not begins
         if self.is_under_way:

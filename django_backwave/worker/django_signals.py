@@ -1,4 +1,7 @@
-"""Signals about attempts, sent by the reporter's thread after the write; a broken receiver harms nothing."""
+"""Sends the Django signals about attempts.
+
+The reporter's thread sends them after the database write, so a broken receiver can't affect a job.
+"""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -37,15 +40,16 @@ from django_backwave.worker.running.threads import usable
 
 logger = get_logger("worker")
 
-#: One thread sends the signals of all slots, so it would fall behind if it waited in line with them.
+#: One thread sends the signals of all slots. It gets a connection before waiting handlers do, because it
+#: would fall behind otherwise.
 _AHEAD_OF_HANDLERS = connect_timeout.Patience(connect_timeout.LONGEST, head_start=connect_timeout.LONGEST)
 
 
 class Signaller:
-    """Sends signals in the thread that made it.
+    """Sends signals. Use an instance only in the thread that created it.
 
-    Receivers run in a copy of the handler's context. The handler's thread uses what lies there for the next
-    job already, so receivers get cache clients of their own.
+    Receivers run in a copy of the handler's context. The handler's thread is already using that context's
+    cache clients for its next job, so receivers get separate ones.
     """
 
     def __init__(self) -> None:
@@ -54,14 +58,14 @@ class Signaller:
         self._slot = connect_timeout.Slot()
 
     def enqueued(self, job: NewJob, at: datetime) -> None:
-        """Report a job that the worker itself has enqueued."""
+        """Send ``task_enqueued`` for a job that the worker itself has enqueued."""
         if enqueues_are_heard():
             backend = _backend_of(job.name, job.queue)
             result = results.of_own(job, at, backend=backend.alias)
             self._send(task_enqueued, backend, task_result=result)
 
     def started(self, execution: Execution) -> None:
-        """Report a handler's start."""
+        """Send ``task_started``."""
         job = execution.job
         task = task_of(job.name)
         earlier = self._earlier(task_started, execution)
@@ -69,7 +73,7 @@ class Signaller:
         self._send(task_started, backend_for(task, job.queue), task_result=result)
 
     def ended(self, execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:
-        """Report an attempt's end, by what the store made of it."""
+        """Send the signals for an attempt's end. The store's verdict decides which ones."""
         job, state = execution.job, decision.state
         if _was_cut_short(report, verdict, decision):
             killed = execution.started_at is not None and report.outcome == Cancelled()
@@ -93,7 +97,7 @@ class Signaller:
             )
 
     def abandoned(self, lease: ExpiredLease) -> None:
-        """Report a lease that has run out, and the job's end if that was its last attempt."""
+        """Send ``job_abandoned`` for an expired lease, and ``task_finished`` if the job has ended too."""
         backend = _backend_of(lease.name, lease.queue)
         if lease.state.is_terminal:
             self._cut_short(lease.key.job_id, jobs_database(), killed=False)
@@ -109,13 +113,13 @@ class Signaller:
                 state=lease.state,
             )
         if lease.state.is_terminal and end_is_heard(lease.state):
-            # Another worker ran the job, so its result must be read.
+            # Another worker ran the job, so the result has to be read from the database.
             result = self._clean(partial(_read, backend, str(lease.key.job_id)))
             if result is not None and result.is_finished and is_signalled(result.schema):
                 self._send(task_finished, backend, task_result=result)
 
     def call(self, function: Callable[[], None]) -> None:
-        """Call an add-on's function as a receiver is called, with the same cleanup of connections."""
+        """Call an add-on's function with the same connection cleanup that receivers get."""
         self._clean(function)
 
     def _cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
@@ -147,7 +151,7 @@ class Signaller:
         # For an atomic job, use the report that its own transaction wrote.
         written = report if execution.recorded is None else execution.recorded
         failed = state not in (JobState.SUCCEEDED, JobState.CANCELLED)
-        # Now, if it has never begun, or its code runs on after its timeout.
+        # Use the current time if the handler never started, or is still running after its timeout.
         ended_at = clock.monotonic() if execution.ended_at is None else execution.ended_at
         result = results.of_end(
             job,
@@ -175,26 +179,25 @@ class Signaller:
     ) -> None:
         send = partial(signal.send_robust, type(backend), **given)
         for _, answer in self._clean(send if within is None else partial(_within, within, send)):
-            if isinstance(answer, DatabaseError) and is_outage(
-                answer
-            ):  # Django's own line often goes nowhere
+            # Log an outage here, because Django's own log line about the receiver often has no handler.
+            if isinstance(answer, DatabaseError) and is_outage(answer):
                 logger.warning("action=notify_failed error=%s: a signal is lost", type(answer).__name__)
 
     def _clean[Given](self, function: Callable[[], Given]) -> Given:
         for alias, cache in self._caches.items():
             caches[alias] = cache  # in this context only
         connect_timeout.slot.set(self._slot)
-        safeguards.attempt.set(("", None))  # the context is the handler's, but the transactions are not
+        safeguards.attempt.set(("", None))  # a receiver's transactions don't belong to the handler's attempt
         with self._clean_up, connect_timeout.of(_AHEAD_OF_HANDLERS):
             return function()
 
     def rest(self) -> None:
-        """Let slots have this thread's connections, because no signal waits."""
+        """Offer this thread's connections to the slots. Called when no signal is waiting to be sent."""
         self._clean_up.hygiene.lend()
 
 
 def _was_cut_short(report: Report, verdict: Verdict, decision: Decision) -> bool:
-    """Whether the job has ended without success, and its handler has not reported that by itself."""
+    """Whether the job has ended without success, and its handler has not reported that itself."""
     ended = verdict in (Verdict.APPLIED, Verdict.REFUSED) and decision.state in REQUEUEABLE
     return (ended or verdict is Verdict.CANCELLED) and not report.was_logged
 
@@ -207,7 +210,7 @@ def _backend_of(name: str, queue: str) -> BackWaveBackend:
 def _read(backend: BackWaveBackend, job_id: str) -> JobResult | None:
     try:
         return backend.get_result(job_id)
-    except TaskResultDoesNotExist:  # pruned since
+    except TaskResultDoesNotExist:  # the job has been pruned meanwhile
         return None
 
 
@@ -218,7 +221,7 @@ def _after_claim(execution: Execution, instant: float | None) -> Any:
 
 
 def _within(error: BaseException, function: Callable[[], Any]) -> Any:
-    """Call a function in the exception's context: there Django's own log line finds its traceback."""
+    """Call a function while ``error`` is being handled, so that Django's log line includes its traceback."""
     frames = error.__traceback__
     try:
         raise error

@@ -1,6 +1,6 @@
-"""A worker's part in limits: it declares them, finds lanes, and serves the limits of a queue in turn.
+"""The worker's side of limits: declares them, finds lanes with jobs, and claims from each limit in turn.
 
-It has no thread of its own, so ``run_jobs()`` and the simulator use it too.
+This module needs no thread, so ``run_jobs()`` and the simulator use it too.
 """
 
 import math
@@ -19,16 +19,22 @@ from django_backwave.store.limits import declarations, gates, lanes
 from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock
 
-#: A scan stops listing lanes after ``STEPS`` statements or ``LANES`` lanes. The next listing waits for
-#: ``REST`` times as long as this one took.
-STEPS, LANES, REST = 50, 10_000, 10
+#: A scan stops listing lanes after this many statements or lanes. The next scan continues the listing.
+STEPS = 50
+LANES = 10_000
 
-#: Seconds between two listings while limited jobs start, and where the code declares no limit.
-BUSY_EVERY, UNLIMITED_EVERY = 0.5, 5.0
+#: The next listing starts after this multiple of the time that the last one took.
+REST = 10
+
+#: The time between two listings while limited jobs are starting.
+BUSY_EVERY = 0.5
+
+#: The time between two listings if the code declares no limit.
+UNLIMITED_EVERY = 5.0
 
 
 class Lanes:
-    """The lanes that are believed to have jobs. A claim corrects that, and a scan finds new ones."""
+    """Tracks the lanes that probably have due jobs. Scans add lanes, and claims remove the empty ones."""
 
     def __init__(
         self,
@@ -42,12 +48,12 @@ class Lanes:
         random: Callable[[], float] = clock.random,
         monotonic: Callable[[], float] = clock.monotonic,
     ) -> None:
-        """``thorough``: never put off a listing or a lane, because the caller ends when it finds nothing."""
+        """``thorough``: never postpone a listing or a lane, because the caller exits if it finds nothing."""
         tasks = list(tasks)
         self.declared = code.declared(tasks)
         self._names = {name for task in tasks for name in (task.job_name, *task.aliases)}
         self._is_declared = False
-        self._last: list[Claimed] = []  # the jobs of the last claim
+        self._last: list[Claimed] = []
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
         self._setup = ClaimerSetup(
             worker,
@@ -67,7 +73,7 @@ class Lanes:
 
     def scan(self, queues: Sequence[str] | None, *, may_have_lanes: bool = True) -> dict[str, float]:
         """Return entries for ``Scanned.due``: ``lanes_of(queue)`` for each queue that has lanes."""
-        if self.declared:  # otherwise ``claim()`` declares, so a worker that meets no lane sends nothing
+        if self.declared:  # otherwise leave it to ``claim()``, so a worker without lanes makes no query
             self._declare()
         too_soon = self._monotonic() < self._list_at and not self._thorough
         if not too_soon and (may_have_lanes or self._listing):
@@ -95,7 +101,7 @@ class Lanes:
         self._list_at = began + (rest if self.declared or self._listing else max(rest, UNLIMITED_EVERY))
 
     def heard(self, queue: str, lane: str) -> None:
-        """Record that a notification has named a lane, so that the next claim needs no listing."""
+        """Add a lane that a notification has named, so that the next claim needs no listing to find it."""
         self._add([(queue, lane)])
         self._exhausted[queue].discard(limit_of(lane))
 
@@ -106,13 +112,11 @@ class Lanes:
             self._claimers[queue][limit].rotation.add(lane for _, lane in group)
 
     def claim(self, request: ClaimRequest, *, now: datetime | None = None) -> ClaimResult:
-        """Start jobs from a queue's lanes, limit after limit."""
+        """Claim jobs from a queue's lanes, one limit after the other."""
         self._declare()
-        claimers, exhausted, parts = (
-            self._claimers[request.queue],
-            self._exhausted[request.queue],
-            list[ClaimResult](),
-        )
+        claimers = self._claimers[request.queue]
+        exhausted = self._exhausted[request.queue]
+        parts: list[ClaimResult] = []
         for limit in [each for each in claimers if each not in exhausted]:
             room = request.limit - sum(len(part.jobs) for part in parts)
             if not room:
@@ -136,22 +140,24 @@ class Lanes:
         claimers = self._claimers[request.queue]
         claimer = claimers[limit]
         result = claimer.claim(request, using=self._using, now=now)
-        if claimer.missing & self.declared.keys():  # somebody has deleted a row
+        if claimer.missing & self.declared.keys():  # a declared limit's row was deleted, so declare it again
             self._is_declared = False
         if not claimer.rotation:
             del claimers[limit]
-        elif result.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
+        elif result.jobs:
+            # Move the limit to the end of the line. A limit that started nothing keeps its turn, because
+            # other limits' lanes may wait at the same gate.
             claimers[limit] = claimers.pop(limit)
         return result
 
     def handed_back(self, attempts: Collection[AttemptKey]) -> None:
-        """Refund the starts of those jobs of the last claim that were handed back unrun, as at a stop."""
+        """Refund the rate limits for jobs of the last claim that were handed back without running."""
         gates.give_back((job for job in self._last if job.key in attempts), using=self._using)
 
     def move_to_lanes(
         self, result: ClaimResult, request: ClaimRequest, *, now: datetime | None = None
     ) -> ClaimResult:
-        """Move the limited jobs that an ordinary claim has leased to their lanes; return the rest of it.
+        """Move the limited jobs of an ordinary claim to their lanes, and return the result without them.
 
         Such a job had waited for parents, or was enqueued before its limit was declared.
         """
@@ -165,8 +171,8 @@ class Lanes:
                 needs_release=not went,
             )
         self._add(result.moved_to_lanes)
-        # A claim moves only as many jobs as it asks for, so a tenant behind a flood would wait long. If most
-        # of this one went to lanes, move the jobs behind them in bulk.
+        # A claim moves only as many jobs as it asks for, so a tenant behind another's large backlog would
+        # wait a long time. If most of this claim went to lanes, move the remaining due jobs in bulk.
         if 2 * len(result.moved_to_lanes) > request.limit:
             for queue in sorted({queue for queue, _ in result.moved_to_lanes}):
                 moved = lanes.sort_due(queue, routes, skip_names=request.skip_names, using=using, now=now)

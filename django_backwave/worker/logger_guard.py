@@ -1,4 +1,4 @@
-"""Keeps the worker's log alive: by default ``dictConfig`` and ``fileConfig`` disable all other loggers."""
+"""Re-enables the worker's loggers after ``dictConfig`` or ``fileConfig``, which disable them by default."""
 
 import logging
 import threading
@@ -8,12 +8,12 @@ from django_backwave.logs import get_logger
 
 logger = get_logger("worker")
 
-#: Our loggers, and those with which Django reports failed jobs and broken receivers.
+#: This package's loggers, and the loggers with which Django reports failed jobs and broken receivers.
 _NAMES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
 
 
 class Loggers:
-    """The loggers that are enabled now. One that the project's settings have disabled stays so."""
+    """Remembers which loggers are enabled at creation. Loggers that the settings disable stay disabled."""
 
     def __init__(self) -> None:
         names = [name for name in list(logging.root.manager.loggerDict) if name.startswith(_NAMES)]
@@ -21,7 +21,7 @@ class Loggers:
         self._first = threading.Lock()
 
     def restore(self, suspects: Callable[[], Iterable[str]]) -> None:
-        """Enable them again, and name the suspects the first time. Safe from any thread."""
+        """Re-enable the loggers. The first time, log the job names from ``suspects``. Thread-safe."""
         disabled = [each for each in self._enabled if each.disabled]
         for each in disabled:
             each.disabled = False

@@ -1,4 +1,4 @@
-"""The work of each chore. The poller runs it when ``core/driver/maintenance_timer.py`` says that it is due."""
+"""The maintenance tasks, sweep and prune. ``core/driver/maintenance_timer.py`` decides when they are due."""
 
 import logging
 import math
@@ -24,21 +24,23 @@ from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
-#: Seconds between two slices of a search for stranded children, which is every second sweep, and between two
-#: searches. Such children are rare, so an idle worker should pay little for them.
-NEXT_SLICE, NEXT_WALK = 6.0, 60.0
+#: The pause between two batches of a scan for stranded children, which means every second sweep.
+NEXT_SLICE = 6.0
 
-#: Seconds in which a server usually ends a session. If it takes longer, the next sweep gets the job's row.
+#: The pause between two full scans. Stranded children are rare, so scans should cost an idle worker little.
+NEXT_WALK = 60.0
+
+#: How long to wait for the server to end a session. If it takes longer, the next sweep handles the job.
 ENDED_WITHIN = 0.1
 
 
 class Chores:
-    """One method for each chore."""
+    """Runs the sweep and the prune in the poller's thread."""
 
     def __init__(
         self, runtime: Runtime, add_ons: Sequence[AddOn], *, feed: Callable[[Event], None], poller: Watched
     ) -> None:
-        """``feed`` gives the driver an event at once."""
+        """``feed`` passes an event directly to the driver, bypassing the poller's queue."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._add_ons = Sweeper(), add_ons
         self._sequences = sequences.Sweeper(thorough=runtime.options.drain)
@@ -48,11 +50,11 @@ class Chores:
         self._pruner = Pruner(runtime, poller)
         self._finders: list[sweep_precheck.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
         self._finders += [sequences.unswept, *(each.sweeps_for for each in add_ons if each.sweeps_for)]
-        self._not_ended: list[AttemptKey] = []  # the attempts of the last refusal to end sessions
+        self._not_ended: list[AttemptKey] = []  # the attempts whose sessions the server last refused to end
         self._was_cut_short = False  # the last sweep stopped in the middle of a pass
 
     def do(self, chore: Chore) -> bool:
-        """Do one slice of a chore, and return whether there may be more."""
+        """Run one batch of a maintenance task, and return whether there may be more to do."""
         return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
 
     def sweep_if_draining(self) -> None:
@@ -74,7 +76,8 @@ class Chores:
         expired = expire.expire_waiting(using=runtime.using) if expire.not_started_in_time in due else []
         runtime.reporter.jobs_expired(expired)
         freed = self._free_stranded()  # first, as it may cancel jobs that have children
-        # The answer still holds: a parent that has ended just now was flagged, or had a fresh latch.
+        # The precheck's result is still valid: a parent that has ended since then was already flagged, or had
+        # a fresh latch.
         swept = self._latches.sweep(using=runtime.using) if unswept in due or freed else Swept(False, False)
         if sequences.unswept in due:
             advanced = self._sequences.sweep(using=runtime.using)
@@ -89,7 +92,7 @@ class Chores:
         return more or expire.SLICE in (len(leases), len(expired))
 
     def _expire(self) -> list[expire.ExpiredLease]:
-        """End lapsed attempts. Their transactions go first, because one may hold its job's row."""
+        """End attempts whose leases have expired. End their sessions first, which may lock the jobs' rows."""
         using = self._runtime.using
         first = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
         if self._end_sessions(first):
@@ -99,7 +102,10 @@ class Chores:
         return leases
 
     def _end_sessions(self, keys: list[AttemptKey]) -> bool:
-        """Return whether any was ended. The sweep must go on if the server refuses."""
+        """End these attempts' database sessions, and return whether any was ended.
+
+        If the server refuses, only log it, because the sweep must continue.
+        """
         log = self._runtime.reporter.log
         try:
             count = attempt_sessions.end(keys, using=self._runtime.using)
@@ -119,13 +125,14 @@ class Chores:
         return bool(count)
 
     def _free_stranded(self) -> bool:
-        """Search a slice of the waiting jobs if that is due, and return whether any was stranded.
+        """Check the next batch of waiting jobs if it is due, and return whether any stranded job was freed.
 
-        A drain searches all, because the next drain would start with the same slice.
+        A drain checks all batches, because the next drain would start with the first batch again.
         """
         runtime, any_freed = self._runtime, False
         while clock.monotonic() >= self._walk_at:
-            self._walk_at = clock.monotonic() + NEXT_WALK  # also if it fails, so that other sweeps go through
+            # Set first, so that a failing batch doesn't fail every sweep.
+            self._walk_at = clock.monotonic() + NEXT_WALK
             freed = self._walk.step(using=runtime.using)
             self._poller.round_at = clock.monotonic()
             if self._walk.is_under_way:
@@ -141,10 +148,10 @@ class Chores:
         return any_freed
 
     def _prune(self) -> bool:
-        """Delete old rows, those of the add-ons last."""
+        """Delete the kernel's old rows, and then let each add-on delete its own."""
         more = [self._pruner.prune(), *(each.prune() for each in self._add_ons)]
         return any(more)
 
     def close(self) -> None:
-        """Wait a moment for work that is under way in another thread."""
+        """Wait briefly for a prune that is running in the background."""
         self._pruner.close()

@@ -11,12 +11,14 @@ from django_backwave.store.database.cluster import HARM, ONE_NODE, ONE_PRIMARY, 
 from django_backwave.store.database.errors import in_doubt
 from django_backwave.worker import clock
 
-#: Seconds between two looks.
 EVERY = 180.0
 
 
 class WritersWatch:
-    """Asks what the doctor asks. It runs in the poller, so it never waits: it compares with its last look."""
+    """Runs the doctor's check for a multi-writer cluster, in the poller's thread.
+
+    The poller must not sleep between two samples, so each check compares with the previous check's sample.
+    """
 
     def __init__(self, using: str, *, log: Callable[..., None]) -> None:
         self._using, self._log = using, log
@@ -24,14 +26,14 @@ class WritersWatch:
         self._before: cluster.Commits | None = None
 
     def look_if_due(self) -> None:
-        """Look at the start, and then every few minutes. Raises only if the connection is lost."""
+        """Check at startup, and then every few minutes. Raises only if the connection is lost."""
         if clock.monotonic() < self._due_at:
             return
         self._due_at = clock.monotonic() + EVERY
         try:
             self._look()
         except DatabaseError as error:
-            # A refusal is no trouble for jobs, and the doctor reports it.
+            # A refused query doesn't affect jobs, and the doctor reports it.
             if in_doubt(error):
                 raise
 
@@ -52,4 +54,4 @@ class WritersWatch:
                 f"other nodes commit too. If they write to this database, {HARM}. {ONE_NODE}",
             )
         elif after and (before is None or before.epoch != after.epoch):
-            self._due_at = clock.monotonic() + cluster.WATCH  # there was nothing to compare with
+            self._due_at = clock.monotonic() + cluster.WATCH  # this was the first sample, so check again soon

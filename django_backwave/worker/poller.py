@@ -1,6 +1,6 @@
-"""The poller: the one thread that scans, claims, settles and sweeps, on a connection of its own.
+"""The poller: the single thread that scans, claims, settles and sweeps, using its own connection.
 
-It feeds events to the driver, and sends the driver's commands to the store. Each answer is an event again.
+It feeds events to the driver, and executes the driver's commands in the store. Each result becomes an event.
 """
 
 import logging
@@ -47,16 +47,16 @@ from django_backwave.worker.maintenance import Chores
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
-#: The longest wait for events, in seconds: each round shows the watchdog that the poller is alive. It is the
-#: longest wait for a scan at the usual ``POLL``, so that an idle poller wakes only once for each.
+#: The longest wait for events, because the watchdog expects regular rounds. It equals the longest wait for a
+#: scan at the default ``POLL``, so that an idle poller wakes only once per scan.
 LONGEST_WAIT = 1.25
 
-#: A shorter rest, in seconds, saves no wakeup.
+#: The shortest sleep to collect more reports. A shorter one would save no wakeup.
 SHORTEST_REST = 0.002
 
 
 class Poller(Watched):
-    """Carries out the driver's commands for the store, one at a time. ``run`` is the body of its thread."""
+    """Executes the driver's store commands, one at a time. ``run`` is the thread's main function."""
 
     def __init__(
         self,
@@ -78,12 +78,12 @@ class Poller(Watched):
         self._chores = Chores(runtime, add_ons, feed=attempts.feed, poller=self)
         self._can_combine = engine(runtime.using).settle_and_claim is not None
         self._failing: set[str] = set()  # the kinds of command that have failed since the last recovery
-        self.left_nothing = False  # set at the end of a drain that has run all that it should
+        self.left_nothing = False  # set at the end of a drain if no due job was left undone
 
     def run(self) -> None:
-        """Serve until the worker has exited."""
+        """Run rounds until the worker has exited."""
         runtime = self._runtime
-        self._poller_queue.poller = threading.current_thread()  # its own commands need not wake it
+        self._poller_queue.poller = threading.current_thread()  # commands from this thread need no wakeup
         own_connection(runtime.using, lease=runtime.options.lease, name=self.name)
         try:
             while not runtime.exited.is_set():
@@ -95,7 +95,10 @@ class Poller(Watched):
             self._chores.close()
 
     def _check_drain(self) -> None:
-        """Ask the database, because another process may have run or handed back the same jobs."""
+        """Log an error if the drain has left due jobs undone.
+
+        Only the database can tell, because another process may have run or handed back the same jobs.
+        """
         runtime, names = self._runtime, registry.served_names()
         try:
             left = left_undone(
@@ -119,12 +122,12 @@ class Poller(Watched):
             )
 
     def _round(self) -> None:
-        """Feed the queued events, and carry out one command.
+        """Feed the queued events to the driver, and execute one command.
 
-        Each answer may lead to another command, so a loop over all of them might never get back to events.
+        Each result may lead to another command, so a loop over all commands could starve the events.
         """
         runtime, commands = self._runtime, self._poller_queue.commands
-        # To wake up for the end of each quick job would cost more than all else that is done for it.
+        # Let reports accumulate: waking up for each quick job would cost more than the rest of its handling.
         if not commands and (seconds := self._attempts.ask(Driver.gather_for)) >= SHORTEST_REST:
             runtime.exited.wait(seconds)
         for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
@@ -132,12 +135,12 @@ class Poller(Watched):
                 case Woken(_, str(queue), lane) if lane and runtime.options.serves(queue):
                     self._lanes.heard(queue, lane)
             self._attempts.feed(event)
-        self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
+        self.connection = connections[runtime.using]  # the watchdog cuts this connection if it hangs
         runtime.confirmations.answer(runtime.using)
-        tidy(runtime.using)  # replaces an old connection
+        tidy(runtime.using)
         if commands and not runtime.exited.is_set():
-            self.connection = connections[runtime.using]  # it may be a new one
-            if self._failing:  # the server may have ended the idle session during the back-off
+            self.connection = connections[runtime.using]  # the connection may just have been replaced
+            if self._failing:  # the server may have ended the idle session during the backoff
                 drop_if_dead(runtime.using)
             # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.
             with runtime.write_lock.held(), self._throttle.writing():
@@ -152,10 +155,10 @@ class Poller(Watched):
         return min(LONGEST_WAIT, wake_at - clock.monotonic())
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
-        """Send a command to the store, and return the events that answer it, also if it fails."""
+        """Execute a command, and return the resulting events. An error becomes ``CommandFailed`` events."""
         combined = self._pop_claim_to_combine() if isinstance(command, Settle) else None
         sent = [command] if combined is None else [command, combined]
-        sent_at = clock.monotonic()  # the driver counts leases, and how long a scan took, from here
+        sent_at = clock.monotonic()  # the driver measures leases and a scan's duration from this time
         try:
             self._failover.follow(connections[self._runtime.using])  # connects, and checks for lost commits
             if isinstance(command, Settle) and combined is not None:
@@ -163,11 +166,12 @@ class Poller(Watched):
             else:
                 events = [self._answer(command, sent_at)]
         except Exception as error:
-            # The driver keeps the reports and tries again later. If the worker died of the error instead,
-            # the next one would only meet it again.
+            # The driver keeps the reports and retries later. Exiting would not help, because the next worker
+            # would get the same error.
             self._failed(command, error)
             return [CommandFailed(clock.monotonic(), each) for each in sent]
-        # Only a kind of command that had failed proves a recovery: on a full disk, scans still work.
+        # Only the success of a kind of command that had failed proves a recovery. For example, scans still
+        # work on a full disk.
         if self._failing and not self._failing.isdisjoint(map(_name, sent)):
             self._failing.clear()
             self._runtime.database_is_back()
@@ -218,10 +222,11 @@ class Poller(Watched):
                 verdicts = settle(reports, worker=worker, unroutable_grace=grace, using=using)
                 return Settled(clock.monotonic(), verdicts)
             case ReleaseUnknown(known):
-                # Hand back this worker's leases other than the ``known`` ones, as after a claim's lost reply.
+                # Hand back this worker's leases that the driver doesn't know of. They exist if the reply to a
+                # claim was lost.
                 released = release_unknown(known, worker=worker, using=using)
-                self._lanes.handed_back(released)  # refunds their starts to rate limits
-                more = holds_unknown(known, worker=worker, using=using)  # some may have been locked
+                self._lanes.handed_back(released)
+                more = holds_unknown(known, worker=worker, using=using)  # locked rows were skipped
                 if released:
                     runtime.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
                 return ChoreDone(clock.monotonic(), command, more=more)
@@ -231,10 +236,11 @@ class Poller(Watched):
     def _claimed(
         self, command: Claim, request: ClaimRequest, result: ClaimResult, sent_at: float
     ) -> ClaimAnswered:
-        """Log a claim's expired jobs, and return the event.
+        """Log the expired jobs that a claim has found, and return the claim's event.
 
-        The claim has only recognised the limited jobs whose rows name a lane. Others, such as one enqueued
-        before the code had its limit, were leased: they go to their lanes here, without running.
+        The claim's query recognises a limited job only if its row names a lane. Other limited jobs, such as
+        one enqueued before its limit was declared, were leased. They move to their lanes here instead of
+        running.
         """
         self._runtime.reporter.jobs_expired(result.expired)
         result = self._lanes.move_to_lanes(result, request)

@@ -1,4 +1,4 @@
-"""How other threads hand work to the poller."""
+"""The queue through which other threads pass events and commands to the poller."""
 
 import queue
 import threading
@@ -9,9 +9,9 @@ from django_backwave.worker import clock
 
 
 class PollerQueue:
-    """The events that the poller is to feed to the driver, and the commands that it is to send to the store.
+    """Holds the events that wait to be fed to the driver, and the commands that wait to be executed.
 
-    Safe from any thread. Only the poller removes ``commands``.
+    Thread-safe. Only the poller removes items from ``commands``.
     """
 
     def __init__(self) -> None:
@@ -32,8 +32,8 @@ class PollerQueue:
     def events(self, timeout: float) -> list[Event]:
         """Wait up to ``timeout`` seconds, and return all queued events, or else a ``Tick``.
 
-        The reports become one ``Finished``. A caller other than the poller may take the event that was to
-        wake the poller, so it must put a ``Tick`` afterwards.
+        All reports are combined into one ``Finished`` event. A caller other than the poller may take the
+        event that was meant to wake the poller, so it must put a ``Tick`` afterwards.
         """
         events: list[Event] = []
         reports: list[Report] = []

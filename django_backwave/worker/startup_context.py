@@ -53,17 +53,17 @@ _STANDARD_DECIMAL_CONTEXT = decimal.Context(
 
 
 class StartupContext:
-    """What one context has set, as far as it can be set again in any other."""
+    """A snapshot of the context variables that can safely be set in any other context."""
 
     def __init__(self, *setters: _Setter) -> None:
         self._setters = setters
 
     @classmethod
     def capture(cls, *, owns_process: bool) -> Self:
-        """Read the current context.
+        """Take a snapshot of the current context.
 
-        Without ``owns_process``, the caller may be a request or a test, whose tenant or language must not
-        reach every job. Then only the script prefix and the decimal context count.
+        If ``owns_process`` is false, the caller may be a request or a test, whose tenant or language must not
+        reach every job. Only the script prefix and the decimal context are captured then.
         """
         setters = [*_script_prefix(), *_decimal_context()]
         if owns_process:
@@ -71,24 +71,24 @@ class StartupContext:
         return cls(*setters)
 
     def apply(self) -> None:
-        """Set it all in the current context."""
+        """Set the captured values in the current context."""
         for setter in self._setters:
             setter()
 
     def for_job(self, base: Context) -> Context:
-        """Return a copy of a slot's context with it all, so that no job's changes reach the next."""
+        """Copy a slot's context and apply the snapshot, so that one job's changes don't reach the next."""
         context = base.copy()
         if self._setters:
             context.run(self.apply)
         return context
 
 
-#: That of the worker, the runner or the consumer in this process.
+#: The snapshot of the worker, runner or consumer in this process.
 current = StartupContext()
 
 
 def remember(*, owns_process: bool) -> None:
-    """Call this after the project's modules are imported, and before any thread starts."""
+    """Set ``current``. Call this after the project's modules are imported, and before any thread starts."""
     global current
     current = StartupContext.capture(owns_process=owns_process)
 
@@ -102,7 +102,11 @@ def _script_prefix() -> Iterator[_Setter]:
 
 
 def _decimal_context() -> Iterator[_Setter]:
-    """The current context may be older than a change of ``DefaultContext``, and must not undo that."""
+    """Yield a setter for the decimal context, if the project has customised it.
+
+    Options at Python's default are taken from ``DefaultContext``, which the project may have changed after
+    the current context was created.
+    """
     chosen = decimal.getcontext().copy()
     for name in _DECIMAL_OPTIONS:
         if getattr(chosen, name) == getattr(_STANDARD_DECIMAL_CONTEXT, name):

@@ -1,4 +1,4 @@
-"""Keeps the worker's own statements out of traces, or an idle worker would fill them."""
+"""Keeps the worker's own queries out of traces, which even an idle worker would otherwise flood."""
 
 import sys
 import threading
@@ -12,12 +12,13 @@ QUIET_TRACE = "bac" * 10 + "00"
 
 
 def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
-    """Return a thread in which the tracing libraries that are loaded record nothing by themselves."""
+    """Return an unstarted thread in which Sentry and OpenTelemetry record nothing automatically."""
 
     def run() -> None:
-        startup_context.current.apply()  # some call the project's code, such as a schedule's arguments
+        # Some of these threads call the project's code, for example to build a schedule's arguments.
+        startup_context.current.apply()
         with ExitStack() as stack:
-            with suppress(Exception):  # no version of theirs may stop a worker
+            with suppress(Exception):  # an incompatible tracing library must not stop a worker
                 _hush(stack)
             body()
 
@@ -25,9 +26,9 @@ def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
 
 
 def own_baggage() -> dict[str, str]:
-    """Return the header that names our organisation: ``strict_trace_continuation`` asks for it.
+    """Return the header with the project's Sentry organisation, which ``strict_trace_continuation`` needs.
 
-    It comes from Sentry's options, and never from a request.
+    The organisation comes from Sentry's options, never from a request.
     """
     dsn = getattr(sys.modules["sentry_sdk"].get_client(), "parsed_dsn", None)
     organisation = getattr(dsn, "org_id", None)
@@ -35,8 +36,8 @@ def own_baggage() -> dict[str, str]:
 
 
 def quiet_headers() -> dict[str, str]:
-    """Return the headers of a trace that Sentry doesn't sample, or none if it isn't loaded."""
-    with suppress(Exception):  # or is too old
+    """Return the headers of a trace that Sentry doesn't sample, or an empty dict if Sentry isn't loaded."""
+    with suppress(Exception):  # Sentry isn't loaded, or is too old
         return {"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0", **own_baggage()}
     return {}
 

@@ -1,4 +1,4 @@
-"""The watchdog: the main thread's checks for hanging threads and handlers, and for memory."""
+"""The watchdog: the main thread's checks for hung threads, hung handlers and excessive memory use."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -18,24 +18,24 @@ from django_backwave.worker.watched import Watched
 
 logger = get_logger("worker")
 
-#: Seconds between two touches of the heartbeat file.
+#: How often the heartbeat file is touched.
 TOUCH_EVERY = 1.0
 
-#: Rounds that the poller and the heartbeat may miss before the heartbeat file is left alone.
+#: If the poller or the heartbeat misses more rounds than this, the heartbeat file is no longer touched.
 MISSED_ROUNDS = 3
 
-#: Seconds between two checks of the memory in use.
+#: How often the memory in use is checked.
 CHECK_MEMORY_EVERY = 1.0
 
-#: Seconds beyond its timeout for which an atomic handler may block all other writers on SQLite.
+#: How long after its timeout an atomic handler may still block all other writers on SQLite.
 HELD_FOR = 15.0
 
-#: Seconds beyond two statement timeouts after which a thread's connection counts as silent.
+#: A connection counts as unresponsive after two statement timeouts plus this margin.
 SILENCE = 10.0
 
 
 class Watchdog:
-    """Has no thread of its own: the main thread calls ``check`` several times a second."""
+    """Checks the worker's health. The main thread calls ``check`` several times per second."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Watchdog:
         touch: Callable[[], None],
         max_memory: int | None,
     ) -> None:
-        """``touch`` gives the signs of life, which stop while one of the ``vital`` threads hangs."""
+        """``touch`` reports that the worker is alive. It isn't called while a ``vital`` thread hangs."""
         self._runtime = runtime
         self._attempts = attempts
         self._vital = vital
@@ -59,10 +59,10 @@ class Watchdog:
         self._checked_at = self._memory_checked_at = clock.monotonic()
         self._excused_at: dict[Watched, float] = {}  # a thread's silence counts from here at the earliest
         self.too_large = False
-        self.failed = False  # the worker is to exit with an error
+        self.failed = False  # the worker must exit with an error code
 
     def check(self) -> bool:
-        """Run all checks, and return whether the worker may go on."""
+        """Run all checks, and return whether the worker may keep running."""
         if self._database_is_held():
             self.failed = True
             return False
@@ -74,7 +74,7 @@ class Watchdog:
         return True
 
     def _database_is_held(self) -> bool:
-        """Whether an overdue handler holds SQLite's write lock, which only the end of the process frees."""
+        """Whether an overdue handler holds SQLite's write lock, which only a process exit can release."""
         for execution in self._attempts.overdue() if self._one_writer else ():
             over = execution.seconds - (execution.job.timeout_seconds or 0.0)
             if execution.switch.safe and over >= HELD_FOR:
@@ -97,7 +97,7 @@ class Watchdog:
             self._touched_at = now
 
     def _cut_silent(self) -> None:
-        """Cut each connection on which a thread has waited for longer than its statements may take."""
+        """Cut each connection whose thread has been waiting longer than the statement timeouts allow."""
         now, longest = clock.monotonic(), 2 * longest_statement(self._runtime.options.lease) + SILENCE
         if now - self._checked_at > SILENCE:  # the whole process was frozen, so the server is not to blame
             self._excused_at = dict.fromkeys(self._threads, now)
@@ -115,7 +115,7 @@ class Watchdog:
                     )
 
     def _check_memory(self) -> None:
-        """Once the process has grown too large, stop claiming, and exit after the running jobs."""
+        """If the process exceeds its memory limit, stop claiming, and exit when the running jobs end."""
         now = clock.monotonic()
         if self._max_memory is None or self.too_large or now - self._memory_checked_at < CHECK_MEMORY_EVERY:
             return

@@ -1,7 +1,7 @@
-"""Makes a thread wait inside its connect while the server has no connection to spare, as for a pool.
+"""Makes a connect wait and retry while the server has no free connection, as a connection pool would.
 
-So a handler neither fails nor repeats what it has done so far. It gets a connection that another slot lends,
-or a new one, whichever comes first.
+The handler therefore neither fails nor has to repeat its work. It gets either a connection that another slot
+lends or a new one, whichever is available first.
 """
 
 import math
@@ -29,13 +29,13 @@ from django_backwave.worker.database.external_pooler import Opener
 from django_backwave.worker.database.sessions import is_own
 from django_backwave.worker.database.shortage import Refusal
 
-#: Seconds of waiting after which a slot asks for room. Until then, it hopes for a hand-over.
+#: After waiting this long for another slot's connection, a slot asks for an idle connection to be closed.
 ROOM_AFTER = 2.0
 
-#: Only for these aliases does a handler wait. A full database of less importance must not fill all slots.
+#: Handlers wait only for these aliases, so that a full but less important database can't block all slots.
 waited_for = {DEFAULT_DB_ALIAS}
 
-#: In a runner, it passes refusals on to the worker, which knows the other slots.
+#: In a runner, the function that forwards refusals to the worker, which knows about the other slots.
 _report: Callable[[Refusal], None] | None = None
 
 
@@ -53,7 +53,7 @@ def install() -> None:
 
 
 def report_to(worker: Callable[[Refusal], None] | None) -> None:
-    """Call this in a runner."""
+    """In a runner, set the function that forwards refusals to the worker."""
     global _report
     _report = worker
 
@@ -68,7 +68,7 @@ def refused(refusal: Refusal, waiter: slot_connections.Waiter | None = None) -> 
 def _wrapped(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(connect)
     def get_new_connection(connection: Any, conn_params: dict[str, Any]) -> Any:
-        # A pool does its own waiting, and a subclass has a wrapper of its own.
+        # A pool does its own waiting, and a subclass of the backend has its own wrapper.
         if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
             return connect(connection, conn_params)
         waits = is_own(connection) or connection.alias in waited_for
@@ -81,28 +81,28 @@ def _wrapped(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., A
 
 
 def _open(connection: Any, params: dict[str, Any], opener: Opener) -> Any:
-    """Return a connection of the driver's. Raises the server's refusal in the end, or Stopped."""
+    """Return a raw connection. Raises the server's refusal when the wait times out, or Stopped."""
     alias, comes_first, began = connection.alias, is_own(connection), clock.monotonic()
-    given = connect_timeout.current.get() or Patience(
+    wait = connect_timeout.current.get() or Patience(
         connect_timeout.BRIEF if comes_first else connect_timeout.LONG
     )
-    if not given.seconds:
+    if not wait.seconds:
         return _confirmed(opener.open(), alias)
-    waiter = slot_connections.Waiter(alias, params, began - given.head_start)
+    waiter = slot_connections.Waiter(alias, params, began - wait.head_start)
     while True:
         if (raw := slot_connections.take_idle(waiter)) is not None and _works(raw, connection):
             return raw
-        is_last = _is_over(given, connection, clock.monotonic() - began)
+        is_last = _is_over(wait, connection, clock.monotonic() - began)
         may_try = is_last or comes_first or opener.is_held or _may_try(alias)
         if may_try and (raw := _try(opener, waiter, is_last=is_last, comes_first=comes_first)) is not None:
             return raw
         if (raw := slot_connections.wait_for_hand_over(waiter)) is not None and _works(raw, connection):
             return raw
-        given.stop_if_requested()
+        wait.stop_if_requested()
 
 
 def _try(opener: Opener, waiter: slot_connections.Waiter, *, is_last: bool, comes_first: bool) -> Any:
-    """Return a new connection, or None if the server is full and the wait goes on."""
+    """Return a new connection, or None if the server is full and this was not the last try."""
     try:
         return _confirmed(opener.open(), waiter.alias)
     except Exception as error:
@@ -114,9 +114,9 @@ def _try(opener: Opener, waiter: slot_connections.Waiter, *, is_last: bool, come
     return None
 
 
-def _is_over(given: Patience, connection: Any, waited: float) -> bool:
-    """Whether a wait must end. A slot that holds a connection may be waiting for itself."""
-    return waited >= given.seconds or (
+def _is_over(wait: Patience, connection: Any, waited: float) -> bool:
+    """Whether the wait has timed out. A slot that holds another connection may deadlock, so it waits less."""
+    return waited >= wait.seconds or (
         waited >= connect_timeout.LONG and slot_connections.slot_holds_another(connection)
     )
 
@@ -126,7 +126,7 @@ def _may_try(alias: str) -> bool:
 
 
 def _confirmed(raw: Any, alias: str) -> Any:
-    """Return a new connection, unless the poller or the heartbeat may need it. Then close it, and raise."""
+    """Return a new connection. If the poller or the heartbeat may need its place, close it and raise."""
     if shortage.is_acute() and not reserved.current.is_answered_here() and not reserved.current.confirm():
         raw.close()
         raise NoRoom("too many connections: the worker keeps the last ones for its own threads")
@@ -135,7 +135,10 @@ def _confirmed(raw: Any, alias: str) -> Any:
 
 
 def _note_refusal(waiter: slot_connections.Waiter, error: str, *, comes_first: bool) -> None:
-    """The worker's own threads come first: without them, leases lapse and no slot gets a job."""
+    """Record a refusal, and ask for room if the wait has been long enough.
+
+    The worker's own threads ask immediately, because without them leases expire and no slot gets a job.
+    """
     shortage.refused(waiter.alias, comes_first=comes_first)
     since = -math.inf if comes_first else slot_connections.oldest_wait(waiter)
     refusal = Refusal(waiter.alias, error, since if clock.monotonic() - since >= ROOM_AFTER else None)
@@ -146,7 +149,7 @@ def _note_refusal(waiter: slot_connections.Waiter, error: str, *, comes_first: b
 
 
 def _works(raw: Any, connection: Any) -> bool:
-    """Ask a connection that was handed over, because it may have died while its slot was idle."""
+    """Test a connection that was handed over, because it may have died while its slot was idle."""
     connection.connection = raw
     try:
         with suppress(Exception):

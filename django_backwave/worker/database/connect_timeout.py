@@ -1,4 +1,4 @@
-"""For how long a connect waits on a full server. That depends on who connects, so the context holds it."""
+"""How long a connect waits on a full server. That depends on the caller, so a context variable holds it."""
 
 import threading
 from collections.abc import Iterator
@@ -11,59 +11,66 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
 
-#: Seconds for the worker's own threads, and for a job that has not started and can go to another worker.
+#: The wait for the worker's own threads, and for a job that has not started and can go to another worker.
 BRIEF = 5.0
 
-#: Seconds for application code that may hold another connection. That one may be the last, so the wait could
-#: be a deadlock.
+#: The wait for application code that may hold another connection. If that is the server's last connection,
+#: the wait is a deadlock.
 LONG = 60.0
 
-#: Seconds for a handler that holds no connection, and so only waits for its turn.
+#: The wait for a handler that holds no connection, and so can't deadlock.
 LONGEST = 600.0
 
 
 class Patience(NamedTuple):
-    """``switch`` ends the wait earlier. ``head_start``: the seconds that it counts as having waited."""
+    """How many ``seconds`` a connect may wait.
+
+    A stop request on ``switch`` ends the wait early. ``head_start`` moves the waiter up in the line, as if it
+    had already waited that many seconds.
+    """
 
     seconds: float
     switch: StopSwitch | None = None
     head_start: float = 0.0
 
     def stop_if_requested(self) -> None:
-        """Raise Stopped if the handler is to stop. It might catch the server's error, and skip its work."""
+        """Raise Stopped if a stop was requested. A handler might catch a database error and skip its work."""
         if self.switch is not None and (reason := self.switch.reason) is not None:
             raise Stopped(reason)
 
 
 @dataclass(eq=False, slots=True)
 class Slot:
-    """Stands for one slot. A sync slot has its ``thread``, and counts the attempts that have ``ended``."""
+    """Identifies one slot. For a sync slot, ``thread`` is its thread and ``ended`` counts its attempts."""
 
     thread: threading.Thread | None = None
     ended: int = 0
 
 
-#: One try, which takes nothing from the slots.
+#: Try once, and don't take a connection from any slot.
 NONE = Patience(0.0)
 
-#: None in a thread that has no context of ours, such as one that a handler has started.
+#: The wait in this context. None in a thread without the worker's context, such as one a handler started.
 current: ContextVar[Patience | None] = ContextVar("backwave_patience", default=None)
 
-#: The same object in all threads that work for one slot.
+#: The current slot. All threads that work for one slot see the same object.
 slot: ContextVar[Slot | None] = ContextVar("backwave_slot", default=None)
 
 _FIRST_TRY = Patience(BRIEF)
 
 
 def before_start(job: Claimed) -> Patience:
-    """Return a job's patience. Each earlier wait counts, or started handlers would always come first."""
+    """Return the wait for a job that has not started yet.
+
+    Each earlier hand-back gives the job a head start. Otherwise running handlers would always come first.
+    """
     hand_backs = job.attempt - 1 - job.failures
     return Patience(BRIEF, head_start=hand_backs * BRIEF) if hand_backs > 0 else _FIRST_TRY
 
 
 @contextmanager
 def of(patience: Patience) -> Iterator[None]:
-    """Use a patience within the block."""
+    """Use the given wait for all connects within the block."""
     token = current.set(patience)
     try:
         yield

@@ -1,7 +1,7 @@
-"""Django's connection pool on PostgreSQL, which a worker does without.
+"""Disables Django's PostgreSQL connection pool in a worker.
 
-Slots keep their connections and lend them to each other anyway. A pool would hold idle ones, and on a full
-server keep them from the poller and the heartbeat.
+Slots already keep their connections and lend them to each other. A pool would hold idle connections, which on
+a full server the poller and the heartbeat may need.
 """
 
 from collections.abc import Iterator
@@ -14,30 +14,30 @@ from django.db import connections
 @contextmanager
 def left_out() -> Iterator[None]:
     """Close this process's pools, and open plain connections within the block."""
-    given = {}
+    pool_options = {}
     for connection in _pooled():
         connections[connection.alias].close()
         connection.close_pool()
-        given[connection.alias] = connection.settings_dict["OPTIONS"]["pool"]
-    for alias in given:  # only now, because an alias that was copied from another shares its OPTIONS
+        pool_options[connection.alias] = connection.settings_dict["OPTIONS"]["pool"]
+    for alias in pool_options:  # a second loop, because an alias copied from another shares its OPTIONS
         connections.settings[alias]["OPTIONS"].pop("pool", None)
     try:
         yield
     finally:
-        for alias in given:
+        for alias in pool_options:
             connections[alias].close()
-        for alias, pool in given.items():
+        for alias, pool in pool_options.items():
             connections.settings[alias]["OPTIONS"]["pool"] = pool
 
 
 def renew() -> None:
-    """Replace the connections that rest in pools, as a consumer's."""
+    """Replace the idle connections in all pools. A consumer's process may have pools."""
     for connection in _pooled():
         if not connection.pool.closed:
-            getattr(connection.pool, "drain", connection.close_pool)()  # psycopg-pool has it from 3.3 on
+            getattr(connection.pool, "drain", connection.close_pool)()  # ``drain`` needs psycopg-pool 3.3
 
 
 def _pooled() -> list[Any]:
-    # New wrappers: those of the worker's own threads bypass the pool.
+    # Create new wrappers, because the wrappers of the worker's own threads bypass the pool.
     aliases = [alias for alias, settings in connections.settings.items() if settings["OPTIONS"].get("pool")]
     return [each for each in map(connections.create_connection, aliases) if each.vendor == "postgresql"]

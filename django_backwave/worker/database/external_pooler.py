@@ -1,7 +1,7 @@
-"""Finds out whether an alias of PostgreSQL leads through a pooler, and whether that pooler is full.
+"""Detects whether a PostgreSQL alias goes through a connection pooler, and whether that pooler is full.
 
-A full PgBouncer refuses nobody. It lets the client in, and holds its first query until a session is free. So
-a new connection counts only once it has answered.
+A full PgBouncer doesn't refuse connections. It accepts the client, and delays its first query until a session
+is free. So a new connection counts as open only once its first query has returned.
 """
 
 from collections.abc import Callable
@@ -17,30 +17,30 @@ from django_backwave.store.database.unresponsive import shut
 from django_backwave.worker import clock
 from django_backwave.worker.suppress_tracing import own_thread
 
-#: Seconds in which a new connection must answer.
+#: If a new connection's first query takes longer, the pooler counts as full.
 ANSWER_IN = 2.0
 
-#: The aliases whose connections need no first query, because they get their session with the connect.
+#: The aliases without a pooler. Their connections need no test query.
 _direct: set[str] = set()
 
-#: The aliases on which a new connection has got a session that was older than itself.
+#: The aliases behind a pooler: a new connection got a server session that was older than the connection.
 pooled: set[str] = set()
 
 
 class Opener:
-    """Opens one connection. One that a pooler holds keeps its place in line from one try to the next."""
+    """Opens one connection. If a pooler delays it, it keeps its place in the pooler's queue between tries."""
 
     def __init__(self, connection: Any, connect: Callable[[], Any]) -> None:
         self._connection, self._connect = connection, connect
-        self._held: tuple[Any, Future[None]] | None = None  # the driver's connection, and its first query
+        self._held: tuple[Any, Future[None]] | None = None  # the raw connection, and its first query
 
     @property
     def is_held(self) -> bool:
-        """Whether a connection still waited for its answer at the last try."""
+        """Whether the first query had not yet returned at the last try."""
         return self._held is not None
 
     def open(self, *, within: float | None = ANSWER_IN) -> Any:
-        """Return the driver's connection. Raises its error, or NoRoom if it is held for so many seconds."""
+        """Return a raw connection. Raises NoRoom if a pooler delays it for over ``within`` seconds."""
         alias = self._connection.alias
         if self._connection.vendor != "postgresql" or alias in _direct:
             return self._connect()
@@ -58,7 +58,7 @@ class Opener:
         return raw
 
     def close(self) -> None:
-        """Give up a connection that is still held."""
+        """Close the connection if it is still waiting at the pooler."""
         if self._held is not None:
             raw, answer = self._held
             shut(raw)
@@ -68,20 +68,21 @@ class Opener:
 
 
 def _ask(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
+    """Run a connection's first query, and record whether the alias is direct or pooled."""
     try:
-        unwrapped(raw).autocommit = True  # Django then sets what the settings say
+        unwrapped(raw).autocommit = True  # Django sets the configured value afterwards
         try:
             pid, age = session_of(raw)
         finally:
-            with suppress(Exception):  # on a lost connection, its error would hide the pooler's reason
-                raw.rollback()  # sends nothing, unless an unknown wrapper has kept ``autocommit`` to itself
+            with suppress(Exception):  # on a lost connection, this error would hide the pooler's own
+                raw.rollback()  # a no-op, unless an unknown wrapper didn't pass ``autocommit`` on
         if pid == raw.info.backend_pid:
             _direct.add(alias)
-        elif age > clock.monotonic() - began:  # a proxy that pools nothing may make up process ids too
+        elif age > clock.monotonic() - began:  # a different pid is no proof: plain proxies may fake it too
             pooled.add(alias)
     except Exception as error:
         if raw.closed:
             answer.set_exception(error)
             return
-        _direct.add(alias)  # it has answered, but doesn't allow the question
+        _direct.add(alias)  # the server has replied, but doesn't permit the query
     answer.set_result(None)

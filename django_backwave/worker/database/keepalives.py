@@ -2,7 +2,7 @@
 
 By default TCP waits for two hours on an idle connection, and for a quarter of an hour after sending a query.
 Keepalives cover the first case, and ``cut_unacknowledged`` the second. ``TCP_USER_TIMEOUT`` would cover both,
-but Linux also applies it to a healthy server that stops reading, as one does whose ``COPY`` waits for a lock.
+but Linux also applies it to a healthy server that stops reading, as when a ``COPY`` waits for a lock.
 """
 
 import math
@@ -17,18 +17,18 @@ from django_backwave.store.database.unresponsive import socket_of
 from django_backwave.worker import clock
 from django_backwave.worker.database.sessions import KEEPALIVE
 
-#: Seconds of silence after which each side gives a connection up.
+#: After this long without a response, client and server each drop the connection.
 SILENCE = 30
 
 #: The first probe is sent after one interval.
 _PROBES = SILENCE // KEEPALIVE - 1
 
-#: Seconds between two checks for data that no server acknowledges.
+#: How often sockets are checked for data that the server doesn't acknowledge.
 _CHECK_EVERY = 1.0
 
 
 class _Socket(NamedTuple):
-    """A driver's socket. The inode tells whether the descriptor has been closed and given to another file."""
+    """A connection's socket. The inode shows whether the descriptor has been closed and reused."""
 
     descriptor: int
     inode: int
@@ -40,16 +40,18 @@ class _Socket(NamedTuple):
             return False
 
 
-#: The sockets that have our keepalives. Not their connections, which mysqlclient locks during a query.
+#: The sockets on which ``enable`` has set keepalives. Sockets are stored instead of connections, because
+#: mysqlclient locks a connection during a query.
 _watched: set[_Socket] = set()
 
 _checked_at = -math.inf
 
 
 def enable(connection: Any) -> None:
-    """Give a new connection keepalives, unless the project has chosen its own.
+    """Enable TCP keepalives on a new connection, unless the project has configured its own.
 
-    They are set on the socket, and not in the driver's options, so that a pool and mysqlclient get them too.
+    They are set on the socket instead of the database driver's options, so that they also work with a pool
+    and with mysqlclient.
     """
     raw = connection.connection
     if (twin := socket_of(raw)) is None:
@@ -63,7 +65,7 @@ def enable(connection: Any) -> None:
 
 
 def cut_unacknowledged() -> None:
-    """Break the connections that resend data in vain. Call it often, from a thread that runs no handler."""
+    """Shut down sockets whose data the server doesn't acknowledge. Call this often, outside any handler."""
     global _checked_at
     if clock.monotonic() - _checked_at < _CHECK_EVERY:
         return
@@ -78,5 +80,5 @@ def cut_unacknowledged() -> None:
 
 
 def forget() -> None:
-    """Call this in a fork: the connections are the parent's."""
+    """Forget all sockets in a forked child, because they belong to the parent."""
     _watched.clear()

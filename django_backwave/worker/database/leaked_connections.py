@@ -1,7 +1,7 @@
-"""Closes the connections that handlers have left in other threads, when the worker is idle or short of them.
+"""Closes connections that handlers have left open in other threads, when the worker is idle or needs them.
 
-No slot cleans up there. Under ``asyncio.run()`` all sync handlers query in one thread of asgiref's, which
-lives on. A thread that has ended leaves its connection to the garbage collector.
+A slot cleans up only its own thread. But under ``asyncio.run()``, all sync handlers query in one long-lived
+thread of asgiref. And a thread that has ended leaves its connection to the garbage collector.
 """
 
 import threading
@@ -21,23 +21,25 @@ from django_backwave.worker.database.connections import of_all_threads
 #: The thread that has opened each connection.
 _threads: WeakKeyDictionary[Any, threading.Thread] = WeakKeyDictionary()
 
-#: The slots that have queried on a connection in another thread, each with its ``ended`` at that time.
+#: For each connection in a thread that is not a slot's: the slots that have used it, each with the value of
+#: its ``ended`` counter at that time.
 _users: WeakKeyDictionary[Any, dict[connect_timeout.Slot, int]] = WeakKeyDictionary()
 
 _closing: Future[None] | None = None
 
 
 def note(connection: Any) -> None:
-    """Call this in the thread that opens a connection."""
+    """Record that the current thread is opening this connection."""
     thread = _threads[connection] = threading.current_thread()
     slot = connect_timeout.slot.get()
     if slot is not None and slot.thread not in (None, thread) and connection not in _users:
         _users[connection] = {slot: slot.ended}
-        connection.execute_wrappers.insert(0, _note_user)  # whoever has added one takes the last away
+        # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
+        connection.execute_wrappers.insert(0, _note_user)
 
 
 def close_unused() -> None:
-    """Close those whose threads or handlers have ended. A handler that still runs keeps its session."""
+    """Close the connections whose threads or handlers have ended. A running handler keeps its session."""
     global _closing
     for connection in of_all_threads():
         if connection.connection is None or connection not in _threads or connection.allow_thread_sharing:
@@ -51,14 +53,14 @@ def close_unused() -> None:
 
 
 def cut_those_of(thread: threading.Thread) -> None:
-    """Break the connections of a thread that hangs, and that nobody waits for any more."""
+    """Shut down the connections of a hung thread that has been abandoned."""
     for connection in of_all_threads():
         if _threads.get(connection) is thread:
             shut(connection.connection)
 
 
 def forget() -> None:
-    """Call this in a fork. The parent's threads seem to have ended there, but still use their connections."""
+    """Forget all threads in a forked child. They look dead there, but still use their connections."""
     _threads.clear()
 
 

@@ -1,7 +1,7 @@
-"""Ends the server's side of a connection that a handler has lost inside a transaction.
+"""Ends the server's session for a connection that a handler has lost inside a transaction.
 
-The server may not have noticed the loss. No lease lapses, so no sweep would free that session's locks.
-The attempt's name alone doesn't identify the session, because a handler's threads and forks all use it.
+The server may not have noticed the loss. The lease doesn't expire, so no sweep would release that session's
+locks. The attempt's name alone doesn't identify the session, because a handler's threads and forks share it.
 """
 
 from contextlib import suppress
@@ -19,47 +19,47 @@ logger = get_logger("worker")
 
 
 class _Opened(NamedTuple):
-    """The driver's connection, and its session's id, for which it can't be asked once it is lost."""
+    """A raw connection and its session id. The id is stored because a lost connection can't be queried."""
 
     raw: Any
     session: int
 
 
-#: What each of Django's connections has opened last.
+#: The latest session of each Django connection.
 _opened: WeakKeyDictionary[Any, _Opened] = WeakKeyDictionary()
 
-#: For each of Django's connections, the attempt of its last transaction, and the session that it ran in.
+#: For each Django connection, the attempt that ran its last transaction, and that transaction's session.
 _last_transaction: WeakKeyDictionary[Any, tuple[AttemptKey, _Opened]] = WeakKeyDictionary()
 
 _handler_has_forked = False
 
 
 def record_transaction(connection: Any, key: AttemptKey) -> None:
-    """Call this before a transaction gets an attempt's name."""
+    """Record that a transaction belongs to an attempt. Call this before the session is named after it."""
     if (opened := _opened.get(connection)) is not None:
         _last_transaction[connection] = key, opened
 
 
 def record_fork() -> None:
-    """Call this before a handler forks. This process can't see the transactions of the other one."""
+    """Record that a handler is about to fork. This process can't see the child's transactions."""
     global _handler_has_forked
     _handler_has_forked = True
 
 
 def end_previous(connection: Any) -> None:
-    """On a new connection, end the session of the one before it, if that was lost."""
+    """After a reconnect, end the previous connection's session if that connection was lost."""
     _opened[connection] = _Opened(unwrapped(connection.connection), attempt_sessions.session_id(connection))
     if connection not in _last_transaction or not connection.autocommit:
         return
     key, previous = _last_transaction.pop(connection)
     if _may_be_lost(previous.raw, connection.vendor):
-        with suppress(DatabaseError):  # the caller's next statement has it too, if it matters
+        with suppress(DatabaseError):  # a lasting error will also hit the caller's next statement
             _end(key, previous.session, connection)
-        _last_transaction.pop(connection, None)  # ending a session takes a transaction
+        _last_transaction.pop(connection, None)  # ending the session has recorded another transaction
 
 
 def _may_be_lost(raw: Any, vendor: str) -> bool:
-    """Only psycopg 3 tells a lost connection from one that was closed."""
+    """Whether a connection may have been lost. Only psycopg 3 distinguishes lost from closed."""
     if vendor == "postgresql":
         return bool(getattr(raw, "broken", raw.closed))
     return not getattr(raw, "open", False)  # MySQL Connector/Python lacks the attribute
@@ -67,7 +67,8 @@ def _may_be_lost(raw: Any, vendor: str) -> bool:
 
 def _end(key: AttemptKey, lost: int, connection: Any) -> None:
     named = attempt_sessions.find([key], using=connection.alias)
-    # Behind a pooler the ids differ. Ask who else has the name only now, so that no newcomer is in ``named``.
+    # Behind a pooler the session ids differ, so fall back to the name if no other connection uses it. Check
+    # that after the query, so that ``named`` can't contain a transaction that the check has missed.
     if lost not in named and len(named) == 1 and not _is_name_shared(key):
         [lost] = named
     if lost in named and attempt_sessions.end([key], using=connection.alias, only=lost):

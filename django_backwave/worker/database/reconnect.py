@@ -1,6 +1,6 @@
-"""Replaces a thread's connection, but never gives up one that works before its successor has answered.
+"""Replaces a thread's connection. A working connection is closed only after its replacement is open.
 
-A full server would give the place to another client, and a worker without connections loses its leases.
+Otherwise a full server could give the free place to another client, and the worker would lose its leases.
 """
 
 from contextlib import suppress
@@ -15,7 +15,7 @@ from django_backwave.worker.database.connections import answers, drop_connection
 
 
 def tidy(using: str) -> None:
-    """Between two rounds: replace this thread's connection if it is old, and drop what DEBUG has kept."""
+    """Replace this thread's connection if it is old, and clear DEBUG's query log. Call between rounds."""
     connection = connections[using]
     connection.queries_log.clear()
     if connection.connection is not None and is_old(connection) and not connection.in_atomic_block:
@@ -23,16 +23,16 @@ def tidy(using: str) -> None:
 
 
 def after_error(error: BaseException, using: str) -> None:
-    """Drop this thread's connection if the error has left it useless. After a timeout it still works."""
+    """Drop this thread's connection if the error has made it unusable. A timeout doesn't."""
     if spoils_connection(error) or connections[using].in_atomic_block:
         drop_connection(using)
 
 
 def replace(using: str) -> None:
-    """Give this thread a new connection. If none can be opened, it keeps the old one, provided that works."""
+    """Give this thread a new connection. If none can be opened, keep the old one as long as it works."""
     connection: Any = connections[using]
     if connection.vendor == "sqlite" or connection.settings_dict["OPTIONS"].get("pool"):
-        drop_connection(using)  # a file refuses nobody, and a pool opens the successor itself
+        drop_connection(using)  # SQLite never refuses a connection, and a pool opens the replacement itself
         return
     old, born = connection.connection, opened_at(connection)
     _set_aside(connection)
@@ -50,14 +50,14 @@ def replace(using: str) -> None:
 
 
 def _set_aside(connection: Any) -> Any:
-    """Take the driver's connection away from Django's, and return it."""
+    """Remove the raw connection from Django's wrapper, and return it."""
     raw, connection.connection = connection.connection, None
-    connection.close()  # a backend, such as django-tenants', forgets here what it knew of the session
+    connection.close()  # lets a backend such as django-tenants reset its cached session state
     return raw
 
 
 def _works(connection: Any) -> bool:
-    """Whether it answers and takes writes. After a switch-over, the old primary still answers."""
+    """Whether the server responds and accepts writes. After a switchover, the old primary only responds."""
     with suppress(Exception):
         return answers(connection) and takes_writes(connection.alias)
     return False

@@ -1,8 +1,8 @@
 """Keeps a waiting thread from taking the connection that the poller or the heartbeat has just lost.
 
-Those two notice a loss only at their next statement. By then a handler could hold the last connection for
-hours, and all leases would lapse. So whoever gets a connection during a shortage keeps it only after both
-have confirmed that they have theirs.
+The poller and the heartbeat notice a lost connection only at their next statement. By then a handler could
+have taken the server's last connection for hours, and all leases would expire. So during a shortage, a thread
+keeps a new connection only after both have confirmed that they still have theirs.
 """
 
 import math
@@ -16,21 +16,24 @@ from django.db import Error, connections
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_if_dead
 
-#: Seconds for which a new connection is held without a confirmation, and between two looks for one.
-WITHIN, LOOK_EVERY = 1.0, 0.01
+#: How long a thread with a new connection waits for the confirmations.
+WITHIN = 1.0
+
+#: How often the waiting thread checks for them.
+LOOK_EVERY = 0.01
 
 
 class Confirmations:
-    """When the worker's poller and heartbeat were asked, and when each last had a connection."""
+    """Lets other threads ask the poller and the heartbeat to confirm that each has a working connection."""
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
         """``wake`` makes both threads begin a round."""
         self._wake = wake
         self._asked_at = self._missed_at = -math.inf
-        self._answers: dict[int, float] = {}  # by thread
+        self._answers: dict[int, float] = {}  # the time of the last confirmation, by thread id
 
     def confirm(self) -> bool:
-        """Ask both threads, and return whether they have confirmed within a moment."""
+        """Ask the poller and the heartbeat, and return whether both have confirmed in time."""
         since = self._asked_at = clock.monotonic()
         self._wake()
         while self.confirmed_at() < since:
@@ -41,34 +44,37 @@ class Confirmations:
         return True
 
     def are_missing(self) -> bool:
-        """Whether one of the two has failed to confirm, and has had no connection since."""
+        """Whether the poller or the heartbeat has missed a confirmation, and has not confirmed since."""
         return self.confirmed_at() < self._missed_at
 
     def confirmed_at(self) -> float:
-        """Return the latest instant at which both had a connection."""
+        """Return the time of the older of the two threads' latest confirmations."""
         return min(list(self._answers.values()), default=math.inf)
 
     def is_answered_here(self) -> bool:
-        """Whether this is one of the two threads."""
+        """Whether the current thread is the poller or the heartbeat."""
         return threading.get_ident() in self._answers
 
     def answer(self, using: str) -> None:
-        """In each round of the two threads: if somebody has asked, test the connection, or open another."""
+        """If a confirmation was requested, test this thread's connection, reconnect if needed, and confirm.
+
+        The poller and the heartbeat call this in each round.
+        """
         thread, now = threading.get_ident(), clock.monotonic()
         if self._answers.setdefault(thread, -math.inf) < self._asked_at:
             drop_if_dead(using)
-            with suppress(Error):  # the thread's next statement reports it
+            with suppress(Error):  # the thread's next statement reports the error
                 connections[using].ensure_connection()
                 self._answers[thread] = now
 
 
-#: This process's. A runner has one that asks its worker.
+#: The instance for this process. In a runner, it is a subclass that asks the worker.
 current = Confirmations()
 
 
 @contextmanager
 def in_use(confirmations: Confirmations) -> Iterator[None]:
-    """Make these the process's confirmations within the block."""
+    """Set ``current`` to the given instance within the block."""
     global current
     before, current = current, confirmations
     try:

@@ -1,8 +1,8 @@
-"""Keeps a slot's connections fit from one job to the next, as Django does between requests.
+"""Resets a slot's connections from one job to the next, as Django does between requests.
 
-Unlike there, a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per job: it
-is closed when it has not been used for a few seconds. Behind a pooler, whose other clients may be waiting
-for it, it follows CONN_MAX_AGE.
+Unlike in a request, a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per
+job. It is closed after a few seconds without use. Behind a pooler, CONN_MAX_AGE does apply, because the
+pooler's other clients may be waiting for the session.
 """
 
 import time
@@ -26,12 +26,12 @@ from django_backwave.worker.database.reconnect import replace
 
 logger = get_logger("worker")
 
-#: Seconds for which a slot waits that gets no connection, before it hands its job back.
+#: How long a slot that gets no connection sleeps before it hands its job back.
 PAUSE = 1.0
 
 
 class Hygiene:
-    """Belongs to one thread, which uses its connections only between ``before`` and ``after``."""
+    """Resets one thread's connections. The thread may query only between ``before_job`` and ``after_job``."""
 
     def __init__(self) -> None:
         self._used_at = self._queried_at = clock.monotonic()
@@ -39,11 +39,11 @@ class Hygiene:
         self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
 
     def before(self, needed: str | None = None, job: Claimed | None = None) -> bool:
-        """Replace connections that are dead or in doubt, and return whether a job may begin.
+        """Replace connections that are dead or suspect, and return whether the job may begin.
 
-        ``needed``: an alias without which the job must not begin. A slot that a database has refused needs
-        that one for any job: otherwise it would fail job after job, faster than other slots can do them.
-        ``job``: the one that is to begin.
+        ``needed`` is an alias that must be connected before the job begins. If the slot's last job got no
+        connection, that alias is required for any job. Otherwise the slot would fail job after job, faster
+        than the other slots can run them. ``job`` is the job that is about to begin.
         """
         slot_connections.take_back()
         if clock.monotonic() - self._used_at >= known.ASK_AFTER:
@@ -51,7 +51,7 @@ class Hygiene:
         if self._doubted_at != (doubted_at := known.doubted_at()):
             self._doubted_at = doubted_at
             for connection in known.in_use():
-                # A pool, as a consumer may have, does not say how old the connection is that it gave.
+                # A pool, which a consumer may use, doesn't reveal the age of its connections.
                 if known.is_old(connection) or connection.settings_dict["OPTIONS"].get("pool"):
                     replace(connection.alias)
         if (needed := self._refused or needed) is not None and not _opens(needed, job):
@@ -64,26 +64,28 @@ class Hygiene:
     def after(self, *, failed_on: str | None = None, lend: bool = True) -> None:
         """Roll back what the handler left open, and replace connections that are old or have had errors.
 
-        ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
-        ``lend``: whether to end with ``lend``.
+        ``failed_on``: the alias of the jobs' database, if the attempt has failed or was released.
+        ``lend``: whether to offer the connections to other threads afterwards.
         """
         self._used_at = clock.monotonic()
-        (used, spent), open_ones = session_changes.end(), known.in_use()
+        used, unreusable = session_changes.end()
+        open_ones = known.in_use()
         if used:
             self._queried_at = self._used_at
-        stay = [each for each in open_ones if self._stays(each, each in spent, failed=failed_on is not None)]
+        failed = failed_on is not None
+        kept = [each for each in open_ones if self._stays(each, each in unreusable, failed=failed)]
         if failed_on is not None:
             connection = connections[failed_on]
             if connection.connection is None and connection.errors_occurred:
                 self._refused = failed_on
         if lend and open_ones:
-            slot_connections.lend(stay if stay == open_ones else known.in_use())
+            slot_connections.lend(kept if kept == open_ones else known.in_use())
 
-    def _stays(self, connection: Any, is_spent: bool, *, failed: bool) -> bool:
-        """Close or replace a connection that the next job should not get. Return whether it is left alone."""
-        # A server that a switch-over has made read-only still answers, and would fail job after job.
+    def _stays(self, connection: Any, is_unreusable: bool, *, failed: bool) -> bool:
+        """Close or replace a connection that the next job should not get. Return True if it was kept."""
+        # A server that a switchover has made read-only still responds, and would fail job after job.
         is_suspect = failed and connection.errors_occurred
-        if not _passes(_is_clean, connection) or is_spent:
+        if not _passes(_is_clean, connection) or is_unreusable:
             known.drop_connection(connection.alias)
         elif not is_suspect and self._is_unwanted(connection):
             connection.close()
@@ -102,7 +104,7 @@ class Hygiene:
         return is_unused and connection.vendor != "sqlite"
 
     def lend(self) -> None:
-        """Offer this thread's connections to other threads. It must not query until the next ``before``."""
+        """Offer this thread's connections to other threads. Don't query until the next ``before_job``."""
         slot_connections.lend(known.in_use())
 
 

@@ -1,7 +1,7 @@
-"""Notices what application code does with a slot's connections, which stay open from one job to the next.
+"""Tracks what application code does with a slot's connections, which stay open from one job to the next.
 
-The code should not be able to tell that it got an open one. So a connection is tested before a late first
-use, and closed after an attempt that has changed its session.
+A reused connection should behave like a new one. So it is tested if its first use comes late in an attempt,
+and it is closed after an attempt that has changed the session's state.
 """
 
 import math
@@ -21,11 +21,11 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout
 from django_backwave.worker.database.connections import drop_if_dead, in_use
 
-#: Seconds into an attempt after which a first use is late: the server may have closed the idle connection.
+#: If an attempt's first query comes later than this, the server may have closed the idle connection.
 LATE = 1.0
 
-#: Statements whose effect outlasts their transaction, after any comments. ``SQL('`` begins one that psycopg
-#: has composed. The store itself prepares statements, and sets MySQL's wait for locks and puts it back.
+#: Matches a statement whose effect outlasts its transaction, after any leading comments. ``SQL('`` starts a
+#: statement that psycopg has composed. The store's own PREPARE and ``innodb_lock_wait`` are exempt.
 _CHANGES = re.compile(
     r"""(?:^|;|SQL\(['"]) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
         (?: SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
@@ -35,10 +35,10 @@ _CHANGES = re.compile(
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
-#: The same effect from the middle of a lowercase statement: a temporary table, or a variable of MySQL's.
+#: Matches a temporary table or a MySQL variable in the middle of a statement, which must be in lowercase.
 _CHANGES_INSIDE = re.compile(r"\binto\s+(?:(?:local\s+|global\s+)?temp(?:orary)?\s|@)|\bpg_temp\b|@\w+\s*:=")
 
-#: A call of ``set_config`` that may end with its transaction. The group is a placeholder for that choice.
+#: Matches a call of ``set_config`` whose ``is_local`` is true or a placeholder. The group is the placeholder.
 _SETS_LOCALLY = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|(%s|%\(\w+\)s))\s*\)")
 
 
@@ -46,19 +46,19 @@ class _Thread(threading.local):
     def __init__(self) -> None:
         self.is_slot = False
         self.began_at = 0.0
-        self.runs = False  # between ``begin`` and ``end``
-        self.is_ours = False
+        self.runs = False  # true between ``begin_tracking`` and ``end_tracking``
+        self.is_ours = False  # true inside ``untracked``
         self.used: set[Any] = set()
         self.spent: set[Any] = set()
-        self.counted: set[Any] | None = None  # what the function in ``limited`` has used
-        self.counts: dict[Any, int] = {}  # how many such calls have used each session
+        self.counted: set[Any] | None = None  # the connections used inside ``call_with_session_limit``
+        self.counts: dict[Any, int] = {}  # how many of those calls have used each connection's session
 
 
 _thread = _Thread()
 
 
 def begin() -> None:
-    """Say that application code runs in this thread from now on."""
+    """Start tracking, because application code is about to run in this thread."""
     thread = _thread
     if not thread.is_slot:
         thread.is_slot = True
@@ -68,7 +68,7 @@ def begin() -> None:
 
 
 def end() -> tuple[set[Any], set[Any]]:
-    """Say that the code has ended. Return the connections that it used, and those that no job may get now."""
+    """Stop tracking. Return the connections that were used, and the connections that must not be reused."""
     thread = _thread
     used, spent = thread.used, thread.spent
     thread.used, thread.spent, thread.runs = set(), set(), False
@@ -77,7 +77,7 @@ def end() -> tuple[set[Any], set[Any]]:
 
 @contextmanager
 def ours() -> Iterator[None]:
-    """Surround statements that the application has not asked for, and that leave the session as it is."""
+    """Suspend tracking for the package's own statements, which don't change the session."""
     before, _thread.is_ours = _thread.is_ours, True
     try:
         yield
@@ -86,7 +86,10 @@ def ours() -> Iterator[None]:
 
 
 def limited[T](function: Callable[[], T], *, most: int | None) -> T:
-    """Call a function. A session serves only so many such calls; by default one, if its CONN_MAX_AGE is 0."""
+    """Call a function, and retire each session that has now served ``most`` such calls.
+
+    If ``most`` is None, the limit is one call where CONN_MAX_AGE is 0, and there is no limit otherwise.
+    """
     thread = _thread
     counted = thread.counted = set[Any]()
     try:
@@ -109,14 +112,16 @@ def _watch(connection: Any, **_: Any) -> None:
     _thread.counts.pop(connection, None)
     _thread.spent.discard(connection)
     if _execute not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _execute)  # whoever has added one takes the last away
-        # Django calls this before each cursor and transaction. For a new connection a wrapper comes too late.
+        # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
+        connection.execute_wrappers.insert(0, _execute)
+        # Django calls ``ensure_connection`` before each cursor and transaction. An execute wrapper would run
+        # too late to replace a dead connection.
         connection.ensure_connection = partial(_ensure, connection)
         _note(connection)
 
 
 def _note(connection: Any) -> bool:
-    """Return whether this is the application's first use of a connection in the attempt."""
+    """Record a use of the connection, and return whether it is the application's first in this attempt."""
     thread = _thread
     if thread.is_ours or not thread.runs:
         return False
@@ -128,13 +133,13 @@ def _note(connection: Any) -> bool:
 
 
 def _ensure(connection: Any) -> None:
-    # Only at the first use: later a new session might lack a lock that the code believes it holds.
+    # Reconnect only at the first use. Later, a new session might lack a lock that the code believes it holds.
     if _note(connection) and clock.monotonic() - _thread.began_at >= LATE and not needs_commit(connection):
         drop_if_dead(connection.alias)
     if connection.connection is not None:
         type(connection).ensure_connection(connection)
         return
-    with ours():  # each session has what the receivers of ``connection_created`` set
+    with ours():  # receivers of ``connection_created`` set up every session alike, so that is no change
         type(connection).ensure_connection(connection)
 
 
@@ -145,7 +150,10 @@ def _execute(run: Callable[..., Any], sql: Any, params: Any, many: bool, context
 
 
 def _changes_session(sql: str, params: Any, connection: Any) -> bool:
-    """A wrong yes only costs a new connection. The ORM's statements may be very long, so search cheaply."""
+    """Whether a statement may change the session's state. A false positive only costs a new connection.
+
+    The ORM's statements can be very long, so cheap substring tests come before the regular expressions.
+    """
     text = sql.lower()
     locks_session = "pg_advisory_lock" in text or "pg_try_advisory_lock" in text or "get_lock(" in text
     if locks_session or ("set_config" in text and not _sets_locally(text, params)):
@@ -155,13 +163,13 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
         return True
     is_several = ";" in text or text.startswith(("sql(", "composed("))
     found = _CHANGES.search(sql) if is_several else _CHANGES.match(sql)
-    # django-tenants sets the path for each query.
+    # Ignore ``SET search_path`` under django-tenants, which sets the path again for each query.
     return found is not None and not (found["path"] and hasattr(connection, "set_schema"))
 
 
 def _sets_locally(text: str, params: Any) -> bool:
     placeholders = _SETS_LOCALLY.findall(text)
     given = list(params.values()) if isinstance(params, dict) else params
-    values = given if isinstance(given, list | tuple) else ()  # an iterator must stay unread
+    values = given if isinstance(given, list | tuple) else ()  # don't consume an iterator
     are_true = sum(each is True for each in values) >= sum(map(bool, placeholders))
     return len(placeholders) == text.count("set_config") and are_true

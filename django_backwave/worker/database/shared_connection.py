@@ -1,7 +1,7 @@
-"""The one connection with which a worker's occasional work takes turns: schedules, tally, logs and so on.
+"""The connection that a worker's occasional work shares in turns: schedules, the tally, logs and so on.
 
-Each kind of work keeps its thread, so one that hangs holds up no other. The poller and the heartbeat never
-use this connection, and never wait for it.
+Each kind of work has its own thread, so one that hangs doesn't block the others. The poller and the heartbeat
+never use this connection, and never wait for it.
 """
 
 import math
@@ -19,31 +19,33 @@ from django_backwave.worker.database.reconnect import replace, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.watched import Watched
 
-#: Seconds for which a thread waits for its turn, before it opens a connection for itself.
+#: How long a thread waits for its turn before it opens a separate connection.
 TURN_WITHIN = 1.0
 
-#: Seconds for which it stays open after urgent work: a little more than from one look for schedules to the
-#: next.
+#: How long the connection stays open after urgent work: a little more than the scheduler's poll interval.
 KEPT_FOR = 8.0
 
-#: Seconds for which other work does without a connection on a full server, before it takes a slot's. That
-#: slot may get none back, if other clients fill the server.
+#: On a full server, non-urgent work goes without a connection for this long before it takes one from a slot.
+#: The delay is long because that slot may not get a connection back if other clients fill the server.
 MODEST_FOR = 300.0
 
 
 class SharedConnection:
-    """Is opened by its first query, and closed when nobody has used it for a few seconds."""
+    """A connection that opens at its first query, and closes after a few seconds without use."""
 
     def __init__(self, using: str, *, lease: float) -> None:
         self.using, self._lease = using, lease
         self._lock = threading.Lock()
-        self._taken_at = math.inf  # when the present turn began
+        self._taken_at = math.inf  # when the current turn began
         self._connection: Any = None
         self._used_at, self._kept_until = clock.monotonic(), -math.inf
 
     @contextmanager
     def turn(self, watched: Watched | None = None, *, urgent: bool = False) -> Iterator[None]:
-        """Make it this thread's connection within the block. ``urgent``: a slot must make room for it."""
+        """Lend the connection to this thread for the block.
+
+        If the work is ``urgent`` and the server is full, a slot must give up a connection.
+        """
         using, has_turn = self.using, self._take_turn()
         try:
             if has_turn and self._connection is not None:
@@ -60,7 +62,7 @@ class SharedConnection:
                 yield
         finally:
             if watched is not None:
-                watched.connection = None  # or the watchdog might cut it in another thread's turn
+                watched.connection = None  # or the watchdog might cut the connection in another thread's turn
             if has_turn:
                 self._end_turn(urgent=urgent)
             else:
@@ -68,7 +70,7 @@ class SharedConnection:
             del connections[using]
 
     def _take_turn(self) -> bool:
-        """Don't wait for a thread that has had its turn for long: it may hang for good."""
+        """Try to acquire the lock. Don't wait for a thread that has held it for long, as it may be hung."""
         left = min(self._taken_at + TURN_WITHIN - clock.monotonic(), TURN_WITHIN)
         if has_turn := self._lock.acquire(timeout=max(0.0, left)):
             self._taken_at = clock.monotonic()
@@ -90,7 +92,10 @@ class SharedConnection:
             self._lock.release()
 
     def close(self, *, if_idle: bool = False) -> None:
-        """Close it unless a thread has its turn. ``if_idle``: only if it is idle, or a slot needs room."""
+        """Close the connection unless a thread is using it.
+
+        With ``if_idle``, close it only if it has been idle for a while, or if a slot asks for room.
+        """
         now = clock.monotonic()
         if (if_idle and now < self._kept_until) or not self._lock.acquire(blocking=False):
             return

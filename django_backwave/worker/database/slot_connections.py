@@ -1,13 +1,12 @@
-"""Has the connections of slots between two jobs, and closes those that stay unused.
+"""Holds the slots' idle connections between jobs, and closes connections that stay unused.
 
-During a shortage they go to threads that wait:
+During a shortage, idle connections go to waiting threads:
 
-- Another slot takes one over while it is open, because another client of the server could take the place of
-  one that is closed.
+- Another slot takes over the open connection. If it were closed, another client could take its place.
 - A runner and the worker's own threads can't use a slot's connection. They ask for *room*: an idle slot or
   runner then closes its connection, and lets the others connect first.
-- A slot keeps no connection for its next job, which may not need one, or may query from another thread. The
-  connection becomes a *spare*, which the next connect of any slot takes.
+- A slot doesn't keep its connection for its next job, which may not need one, or may query from another
+  thread. The connection becomes a *spare*, which the next connect of any slot takes.
 """
 
 import math
@@ -24,14 +23,14 @@ from django_backwave.worker.database.connections import IDLE_FOR, doubted_at, is
 
 
 class _Opening(NamedTuple):
-    """With what a connection was opened, and for which slot. Nobody waits for one without ``params``."""
+    """A connection's parameters and slot. If ``params`` is None, no other thread may take it over."""
 
     params: dict[str, Any] | None
     slot: connect_timeout.Slot | None
 
 
 class _Spare:
-    """Holds the driver's connection in the place of Django's, while no thread has it."""
+    """Stands in for Django's wrapper, holding a raw connection that belongs to no thread."""
 
     def __init__(self, connection: Any) -> None:
         self.alias, self.connection, self.since = connection.alias, _detach(connection), clock.monotonic()
@@ -40,7 +39,7 @@ class _Spare:
 
 @dataclass(eq=False)
 class Waiter:
-    """A thread that wants a connection. ``raw`` is the driver's one that a slot has handed over to it."""
+    """A thread that waits for a connection. A slot hands one over by setting ``raw`` and ``served``."""
 
     alias: str
     params: dict[str, Any]
@@ -49,44 +48,45 @@ class Waiter:
     served: threading.Event = field(default_factory=threading.Event)
 
     def can_use(self, other: Any) -> bool:
-        """Whether a connection or a spare is what it would have opened."""
+        """Whether a connection or spare has the waiter's alias and parameters, and is not suspect."""
         is_old = other.since < doubted_at() if isinstance(other, _Spare) else is_doubted(other)
         return other.alias == self.alias and _opened[other].params == self.params and not is_old
 
 
 class _State:
-    """What the threads of a process share, under ``lock``."""
+    """The state that all threads of the process share, guarded by ``lock``."""
 
     def __init__(self, parents: object = None) -> None:
         self.lock = threading.Lock()
-        self.idle: dict[Any, float] = {}  # the connections and spares, each with since when, oldest first
+        self.idle: dict[Any, float] = {}  # when each connection or spare became idle, oldest first
         self.sleeping: list[Waiter] = []
-        self.room_since = math.inf  # when the oldest wait began that asks for room
-        self.room_for: Waiter | None = None  # that wait, if it is in this process
+        self.room_since = math.inf  # when the oldest waiter that asks for room began to wait
+        self.room_for: Waiter | None = None  # that waiter, if it is in this process
         self.room_until = -math.inf
-        self.parents = parents  # a connection that is freed may say goodbye to the server, for the parent too
+        # Keeps the parent's state alive after a fork. Freeing a connection could end the parent's session.
+        self.parents = parents
 
 
 class _Lent(threading.local):
     connections: Iterable[Any] = ()
 
 
-#: The connections of a pool and of SQLite are not listed.
+#: How each connection was opened. Pooled and SQLite connections are not listed.
 _opened: WeakKeyDictionary[Any, _Opening] = WeakKeyDictionary()
 
 _state, _lent = _State(), _Lent()
 
 
-# For the slots.
+# Called by the slots.
 
 
 def note(connection: Any, params: dict[str, Any] | None) -> None:
-    """Call this before a connection is opened. ``params``: the driver's, if others may take it over."""
+    """Record a connection that is about to open. ``params`` is None if no other thread may take it over."""
     _opened[connection] = _Opening(params, connect_timeout.slot.get())
 
 
 def lend(open_ones: list[Any]) -> None:
-    """Let waiting threads have this thread's connections. It must not use them before ``take_back``."""
+    """Offer this thread's connections to waiting threads. Don't use them until ``take_back_lent``."""
     if not (lent := [each for each in open_ones if each in _opened]):
         return
     _lent.connections = lent
@@ -99,7 +99,7 @@ def lend(open_ones: list[Any]) -> None:
 
 
 def take_back() -> None:
-    """Make the connections that this thread has lent its own again, as far as they are still there."""
+    """Reclaim the connections that this thread has lent, unless they were taken or closed meanwhile."""
     if not (lent := _lent.connections):
         return
     _lent.connections = ()
@@ -108,18 +108,18 @@ def take_back() -> None:
             _state.idle.pop(connection, None)
     for connection in lent:
         if connection.connection is None:
-            connection.close()  # a backend, such as django-tenants', forgets here what it knew of the session
+            connection.close()  # lets a backend such as django-tenants reset its cached session state
 
 
 def lend_meanwhile(connection: Any) -> None:
-    """During a shortage, give up a connection without a transaction. Its next query gets one again."""
+    """During a shortage, give up a connection that has no open transaction. The next query reconnects."""
     if shortage.is_acute() and connection.connection is not None:
         lend([connection])
         take_back()
 
 
 def close_idle(*, spares: bool = False) -> None:
-    """Close the connections that no slot has used for a few seconds. ``spares``: and all that no slot has."""
+    """Close the connections that have been idle for a few seconds. With ``spares``, also close all spares."""
     with _state.lock:
         for each, since in list(_state.idle.items()):
             if clock.monotonic() - since >= IDLE_FOR or (spares and isinstance(each, _Spare)):
@@ -127,18 +127,18 @@ def close_idle(*, spares: bool = False) -> None:
 
 
 def takes_request_for_room() -> bool:
-    """Return whether somebody asks for room. If so, the caller must close a connection."""
+    """Accept a pending request for room, if there is one. On True, the caller must close a connection."""
     with _state.lock:
         return _takes_request_for_room(before=math.inf)
 
 
 def forget() -> None:
-    """Call this in a fork: the slots' connections are the parent's."""
+    """Reset the state in a forked child, because the slots' connections belong to the parent."""
     global _state
     _state, _lent.connections = _State(parents=_state), ()
 
 
-# For the threads that wait.
+# Called by the threads that wait for a connection.
 
 
 def take_idle(waiter: Waiter) -> Any:
@@ -150,7 +150,7 @@ def take_idle(waiter: Waiter) -> Any:
 
 
 def wait_for_hand_over(waiter: Waiter) -> Any:
-    """Return the connection that a slot lends within a moment, or else None."""
+    """Wait briefly for a slot to hand over a connection, and return it, or None."""
     with _state.lock:
         if any(map(waiter.can_use, _state.idle)):
             return None
@@ -172,7 +172,10 @@ def oldest_wait(waiter: Waiter) -> float:
 
 
 def ask_for_room(since: float, waiter: Waiter | None) -> None:
-    """Close an idle connection, or else the next that is lent, but none that the waiter can take over."""
+    """Close an idle connection, or else request that the next lent one be closed.
+
+    A connection that the waiter could take over is never closed.
+    """
     with _state.lock:
         if waiter is not None and any(map(waiter.can_use, _state.idle)):
             return
@@ -187,24 +190,27 @@ def ask_for_room(since: float, waiter: Waiter | None) -> None:
 
 
 def slot_holds_another(connection: Any) -> bool:
-    """Whether the slot for which a connection is being opened uses one already."""
+    """Whether the slot that is opening this connection is already using another one."""
     slot = _opened[connection].slot
     others = (each for each in of_all_threads() if each.connection is not None and each not in _state.idle)
     return any(each in _opened and _opened[each].slot is slot for each in others)
 
 
-# Under the lock.
+# Called with the lock held.
 
 
 def _pass_on(connection: Any) -> None:
-    """During a shortage, serve whoever has waited longest, or else keep a connection as a spare."""
+    """During a shortage, hand a connection over to the longest waiter, or close it to make room for it.
+
+    If nobody waits, keep the connection as a spare.
+    """
     fitting = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
     first = min(fitting, key=lambda each: each.since, default=None)
     is_of_use = _state.room_for is not None and _state.room_for.can_use(connection)
     if not is_of_use and _takes_request_for_room(before=math.inf if first is None else first.since):
         _make_room(connection)
     elif first is not None:
-        first.raw, _state.room_since = _detach(connection), math.inf  # others will ask again
+        first.raw, _state.room_since = _detach(connection), math.inf  # other waiters will ask for room again
         first.served.set()
     else:
         _state.idle[_Spare(connection) if _opened[connection].params else connection] = clock.monotonic()

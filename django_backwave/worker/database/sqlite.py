@@ -1,8 +1,8 @@
 """Shares SQLite's single write lock: among a worker's threads, and with other processes.
 
 Writers poll for SQLite's lock, so a few busy workers could keep a web request out until it fails with
-"database is locked". After each write, a worker therefore rests for as long as it held the lock, plus several
-times its own wait. That leaves the lock free about half of the time, with any number of workers.
+"database is locked". After each write, a worker therefore pauses for as long as it held the lock, plus
+several times its own wait. That leaves the lock free about half of the time, with any number of workers.
 """
 
 import threading
@@ -15,18 +15,20 @@ from django.db import connections
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 
-#: The seconds of rest for each second of waiting for SQLite's lock, and the longest rest.
-PER_WAIT, LONGEST = 4.0, 1.0
+#: Each second spent waiting for SQLite's lock adds this many seconds to the pause after the write.
+PER_WAIT = 4.0
 
-#: Seconds after which a thread writes without the ``WriteLock``. SQLite's own lock still protects the data.
+LONGEST = 1.0
+
+#: After this long, a thread writes without the ``WriteLock``. SQLite's own lock still protects the data.
 WRITE_ANYWAY_AFTER = 1.0
 
 
 class WriteLock:
     """Lets the threads of one worker write in turn on SQLite.
 
-    That is quicker than polling for the database's lock. It protects nothing: after ``WRITE_ANYWAY_AFTER``
-    seconds, a thread writes without it.
+    That is quicker than polling for the database's lock. It is only an optimisation: after
+    ``LOCK_TIMEOUT_SECONDS``, a thread writes without it.
     """
 
     def __init__(self, using: str) -> None:
@@ -34,33 +36,33 @@ class WriteLock:
 
     @contextmanager
     def held(self, *, within: float = WRITE_ANYWAY_AFTER) -> Iterator[None]:
-        """Hold the lock during the block. If it isn't free ``within`` this many seconds, go on without it."""
+        """Hold the lock during the block. If it isn't free ``within`` this many seconds, run without it."""
         if self._lock is None:
             yield
             return
-        mine = self._lock.acquire(timeout=min(within, WRITE_ANYWAY_AFTER))
+        acquired = self._lock.acquire(timeout=min(within, WRITE_ANYWAY_AFTER))
         try:
             yield
         finally:
-            if mine:
+            if acquired:
                 self._lock.release()
 
 
 class WriteThrottle:
-    """Measures the writes of one thread on one connection, and says for how long it should rest."""
+    """Measures one thread's writes on SQLite, and computes how long the thread should pause afterwards."""
 
     def __init__(self, using: str) -> None:
-        """On databases with row locks it measures nothing, and the rest is always 0."""
+        """On databases with row locks, nothing is measured, and the pause is always 0."""
         self._using = using
         self._needed = not has_row_locks(using)
-        self._waited = 0.0  # for the lock
+        self._waited = 0.0  # seconds spent waiting for SQLite's lock
         self._since: float | None = None  # when the lock was granted; None if nothing was written
-        self._until = 0.0  # when the latest statement had run
+        self._until = 0.0  # when the latest statement ended
         self._rest = 0.0
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Measure what is written within the block."""
+        """Measure how long the block waits for SQLite's write lock, and how long it holds the lock."""
         if not self._needed:
             yield
             return
@@ -74,7 +76,7 @@ class WriteThrottle:
                 self._rest = min(LONGEST, self._until - self._since + PER_WAIT * self._waited)
 
     def rest(self) -> float:
-        """Return the seconds to rest after the latest block."""
+        """Return how long to pause after the latest measured block."""
         return self._rest
 
     def _watch(self, run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:

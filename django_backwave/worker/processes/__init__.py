@@ -1,1 +1,1 @@
-"""A worker as a process: its signals, its memory, and the children of a supervisor."""
+"""The worker as an OS process: stop signals, memory, exit, and the supervisor with its child processes."""

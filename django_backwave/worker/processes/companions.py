@@ -1,8 +1,8 @@
-"""The programs of ``--with``, such as a web server, which run beside the workers and end with them.
+"""The subprocesses of ``--with``, such as a web server, which run beside the workers and stop with them.
 
-They keep our terminal and our process group, so that a debugger can read the keyboard. That leaves no group
-to signal, and a script without ``exec`` passes no signal on. So whatever a process leaves behind is stopped
-in its turn.
+They share this process's terminal and process group, so that a debugger can read the keyboard. So they have
+no group of their own to signal, and a script without ``exec`` doesn't forward signals. Therefore, whenever a
+process exits, any children that it leaves behind are stopped next.
 """
 
 import math
@@ -19,7 +19,7 @@ from django_backwave.worker.processes.child import how_ended
 
 logger = get_logger("worker")
 
-#: The least seconds from SIGTERM to the kill. gunicorn gives its requests 30.
+#: The minimum time between SIGTERM and the kill. gunicorn gives its requests 30 seconds.
 KILL_AFTER = 35.0
 
 
@@ -31,17 +31,17 @@ class Companion(NamedTuple):
 
 
 class Companions:
-    """Starts and stops the programs. None is started again: whoever has started us starts all again."""
+    """Starts and stops the companions. None is restarted: if one exits, the whole command exits."""
 
     def __init__(self, companions: Sequence[Companion] = ()) -> None:
-        self.code = 0  # the exit code that their ends call for
+        self.code = 0  # the exit code that the whole command should return
         self._companions = companions
         self._processes: dict[subprocess.Popen[bytes], str] = {}
         self._living: dict[int, set[int]] = {}  # the processes to wait for, each with its children
         self._kill_at = math.inf
 
     def start(self) -> None:
-        """Start them. Raises CommandError."""
+        """Start all companions. Raises CommandError."""
         for name, command in self._companions:
             try:
                 process = system.start_tied(command)
@@ -52,30 +52,30 @@ class Companions:
 
     @property
     def are_running(self) -> bool:
-        """Whether any of their processes ran at the last look."""
+        """Whether any companion or one of its descendants was running at the last poll."""
         return bool(self._living)
 
     def look(self) -> bool:
-        """Stop what has been left behind, kill what is overdue, and return whether a program has ended.
+        """Stop orphaned descendants, kill overdue processes, and return whether a companion has exited.
 
-        Ctrl-C ends the programs too, so call this before you ask whether a signal has come.
+        Ctrl-C stops the companions too, so call this before checking whether a signal has arrived.
         """
         if self._living and clock.monotonic() >= self._kill_at:
             self._kill_at, self.code = math.inf, self.code or 1
             logger.error("action=companion_killed: a program of --with had not ended in time after SIGTERM")
             self.kill()
         for pid in list(self._living):
-            children = system.children_of(pid)  # first, because they get another parent at its end
+            children = system.children_of(pid)  # read first, because they are reparented when it exits
             if self._runs(pid):
                 self._living[pid] = children
                 continue
-            for left in filter(self._runs, self._living.pop(pid)):
-                self._living[left] = system.children_of(left)
-                system.terminate(left)
+            for orphan in filter(self._runs, self._living.pop(pid)):
+                self._living[orphan] = system.children_of(orphan)
+                system.terminate(orphan)
         return any(process.returncode is not None for process in self._processes)
 
     def stop(self, *, asked: bool, at_least: float = 0.0) -> None:
-        """Send SIGTERM. Unless somebody has ``asked`` for the stop, a program that has ended is a failure."""
+        """Send SIGTERM. Unless the stop was ``asked`` for, a companion that has exited is a failure."""
         self._kill_at = clock.monotonic() + max(at_least, KILL_AFTER)
         for process, name in self._processes.items():
             if (code := process.returncode) is not None and not asked:
@@ -84,7 +84,7 @@ class Companions:
             system.pass_on_stop(process, was_signalled=asked)
 
     def kill(self) -> None:
-        """Kill them with their descendants. Safe in a signal handler."""
+        """Kill the companions and their descendants. Safe in a signal handler."""
         left = list(self._living)
         while left:
             pid = left.pop()

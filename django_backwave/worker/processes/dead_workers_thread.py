@@ -1,4 +1,4 @@
-"""Settles dead workers in a thread, so that a silent database delays no restart and no stop."""
+"""Ends dead workers' leases in a thread, so that an unresponsive database delays no restart or stop."""
 
 import queue
 import threading
@@ -9,12 +9,12 @@ from django_backwave import shards
 from django_backwave.worker import clock
 from django_backwave.worker.processes.dead_workers import WAIT_FIRST, DeadWorkers
 
-#: Seconds between two checks of whether a slow hand-back has finished.
+#: How often ``wait`` checks whether a slow hand-back has finished.
 CHECK_EVERY = 0.05
 
 
 class Apart:
-    """Stands before the ``DeadWorkers`` of one database. Only ``wait`` waits for that."""
+    """Runs the ``DeadWorkers`` of one database in a background thread. Only ``wait`` blocks."""
 
     def __init__(self, dead_workers: DeadWorkers, shard: str | None) -> None:
         self._dead_workers, self._shard = dead_workers, shard
@@ -25,29 +25,30 @@ class Apart:
         self._thread.start()
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
-        """Take charge of what a worker of this name has left."""
+        """Queue a dead worker, so that the thread ends its leases."""
         self._lost.pop(name, None)
         self._unsettled.add(name)
         self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered))
 
     def is_lost(self, name: str) -> bool:
-        """Return the answer to the last such question, and ask again."""
+        """Return the result of the previous check for this worker, or False, and queue a new check."""
         if self._calls.empty():
             self._calls.put(partial(self._ask, name))
         return self._lost.pop(name, False)
 
     def probe_database(self) -> None:
-        """Have the thread find out whether the database answers, which decides how long ``wait`` waits."""
+        """Queue a test of whether the database responds. The result decides how long ``wait`` waits."""
         self._calls.put(self._dead_workers.probe_database)
 
     def finish(self) -> None:
-        """Have the thread settle what is there, once, and end."""
+        """Make the thread end the leases of all dead workers one last time, and then exit."""
         self._calls.put(None)
 
     def wait(self, *, until: float, if_database_answers: float) -> list[str]:
-        """Wait for that end, and return the names of the workers that were not settled.
+        """Wait for the thread to exit, and return the names of the workers whose leases were not ended.
 
-        While there are any, and the database is only slow, wait on until ``if_database_answers``.
+        The deadline is ``until``. It is extended to ``if_database_answers`` while leases remain and the
+        database is slow but responding.
         """
         self._thread.join(max(0.0, until - clock.monotonic()))
         while self._is_settling_slowly() and clock.monotonic() < if_database_answers:
@@ -61,7 +62,7 @@ class Apart:
         self._lost[name] = self._dead_workers.is_lost(name)
 
     def _run(self) -> None:
-        with shards.in_database(self._shard):  # for the receivers of signals
+        with shards.in_database(self._shard):  # signal receivers expect the current shard to be set
             while (call := self._next()) is not None:
                 call()
                 self._unsettled.difference_update(self._dead_workers.settle(clock.monotonic()))

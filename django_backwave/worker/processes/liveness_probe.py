@@ -8,14 +8,14 @@ logger = get_logger("worker")
 
 
 class HeartbeatFile:
-    """Touches a file. Where it cannot, the probe sees a stale one, and no job suffers."""
+    """Touches a file. If that fails, the probe sees a stale file, but jobs are not affected."""
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()  # a handler may change the working directory
         self._failed = False
 
     def touch(self) -> None:
-        """Touch the file; log the first failure of a series."""
+        """Touch the file. If that fails repeatedly, log only the first failure."""
         try:
             self._path.touch()
         except OSError as error:

@@ -1,4 +1,4 @@
-"""The signals that a worker catches, in its own process and not in those that its handlers fork."""
+"""Handles a worker's OS signals. Processes that handlers fork get the previous signal handlers back."""
 
 import os
 import signal
@@ -21,9 +21,9 @@ _forking = threading.local()
 
 
 class StopSignals:
-    """Remembers the first signal, and ends the process at a second one, after calling ``before_exit``.
+    """A signal handler: records the first signal, and at a second one calls ``before_exit`` and exits.
 
-    A second SIGTERM may come from a script, so it does nothing while ``would_lose_job``.
+    A second SIGTERM may come from a script, so it is ignored while ``would_lose_job()`` is true.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class StopSignals:
         self._would_lose_job = would_lose_job
 
     def __call__(self, number: int, _frame: object) -> None:
-        """Take no lock: a signal can interrupt the main thread while it holds any."""
+        """Handle a signal. This must take no lock, because the interrupted main thread may hold any."""
         self.first = self.first or signal.Signals(number)
         if number in system.OTHER_STOP_SIGNALS:
             return
@@ -60,7 +60,7 @@ def _say(line: bytes) -> None:
 
 
 def stop_signals() -> list[signal.Signals]:
-    """Return the signals that stop this process: not those that the project handles, or nohup ignores."""
+    """Return the signals that stop this process, except any that the project handles or nohup ignores."""
     others = [
         each for each in system.OTHER_STOP_SIGNALS if each in _caught or system.has_default_action(each)
     ]
@@ -68,9 +68,10 @@ def stop_signals() -> list[signal.Signals]:
 
 
 def ignore_user_signals() -> list[signal.Signals]:
-    """Make those harmless that the project doesn't handle, and return them. Only the main thread can.
+    """Neutralise the user signals that the project doesn't handle, and return them. Main thread only.
 
-    They are caught, because subprocesses would inherit SIG_IGN, with which ``xvfb-run`` hangs.
+    They get a handler that does nothing, because subprocesses would inherit SIG_IGN, which hangs
+    ``xvfb-run``.
     """
     if threading.current_thread() is not threading.main_thread():
         return []
@@ -83,7 +84,7 @@ def ignore_user_signals() -> list[signal.Signals]:
 def exit_on_sigterm_as_pid_1() -> None:
     """Make SIGTERM end this process, even if it is PID 1 in a container.
 
-    The kernel sends that one no signal for which it has no handler, and the order to stop would be lost.
+    The kernel delivers a signal to PID 1 only if it has a handler, so the stop request would be lost.
     """
     if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
@@ -91,7 +92,7 @@ def exit_on_sigterm_as_pid_1() -> None:
 
 @contextmanager
 def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
-    """Call a handler at each stop signal within the block; in the main thread, because no other can."""
+    """Call ``handler`` for each stop signal within the block. Does nothing outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

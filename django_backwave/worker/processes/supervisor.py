@@ -1,14 +1,14 @@
 """The supervisor: keeps a number of workers running, each in a child process.
 
-It keeps no connection, and runs no job. Ten times a second it looks at its children.
+It runs no jobs, and keeps no database connection open. It polls its children ten times per second.
 
 The first child starts alone. If it fails, the others would too, so the supervisor exits with its code. A
 child that dies later is restarted, with a growing delay.
 
-With shards, each has its own children. The others start once the first has loaded the project, and one that
-can't use its shard is tried again, so that a shard which is away holds up no other.
+Each shard has its own children. The remaining children start once the first has loaded the project. A child
+that can't use its shard is retried, so that an unavailable shard doesn't block the others.
 
-``dead_workers.py`` ends a dead child's leases at once.
+``dead_workers.py`` ends a dead child's leases immediately.
 """
 
 import math
@@ -32,47 +32,50 @@ from django_backwave.worker.processes.liveness_probe import HeartbeatFile
 
 logger = get_logger("worker")
 
-#: Seconds between two looks at the children, and between two touches of the heartbeat file.
-WATCH_EVERY, TOUCH_EVERY = 0.1, 1.0
+#: How often the children are polled.
+WATCH_EVERY = 0.1
 
-#: The wait before a child that died is started again, by its deaths in a row.
+#: How often the heartbeat file is touched.
+TOUCH_EVERY = 1.0
+
+#: The delay before a dead child is restarted. It grows with the number of consecutive deaths.
 RESTART = Backoff(base=1.0, cap=30.0, jitter=0.5)
 
-#: Seconds after which a child has lived for long enough: its next death counts as the first again.
+#: If a child has lived this long, its death resets the restart backoff.
 STEADY = 60.0
 
-#: Seconds without a beat after which a child counts as hanging.
+#: After this long without a beat, a child counts as hung.
 SILENCE = 5.0
 
-#: Seconds without a beat, beyond a lease, after which it is killed: code that keeps the interpreter to itself
-#: stops all of it, and what it ran is lost by then, except for a job with a longer lease of its own.
+#: A child is killed after one lease plus this long without a beat. Code that holds the GIL stops all of the
+#: child's threads. By then its leases have expired, unless a job has a longer lease.
 FROZEN = 60.0
 
-#: Seconds that a child has, after its own graces, to say its last and end its process.
+#: The time that a child gets after its own shutdown deadline to send its last message and exit.
 KILL_GRACE = 10.0
 
-#: Seconds for which a supervisor that ends waits for the database, to hand back its children's jobs.
+#: How long an exiting supervisor waits for the database, to hand back its children's jobs.
 LAST_WAIT = 10.0
 
-#: A database that doesn't answer must not prolong a stop. It gets only the rest of the time that the children
-#: may take, and at least this many seconds.
+#: An unresponsive database must not prolong a stop. The hand-back then gets only the time left until the stop
+#: deadline, but at least this long.
 LEAST_WAIT = 0.2
 
 
 @dataclass(slots=True)
 class _Seat:
-    """One of the places for a child."""
+    """A position for one child process, which outlasts the child's restarts."""
 
     shard: str | None = None
     child: Child | None = None
-    deaths: int = 0  # in a row, each soon after its start
+    deaths: int = 0  # consecutive deaths, each soon after the child's start
     start_at: float = 0.0
-    closed: bool = False  # nobody is started here any more
+    closed: bool = False  # no further child is started in this seat
     drained: bool = False
 
     @property
     def label(self) -> str:
-        """What a log line says of it."""
+        """The suffix that names the seat's shard in a log line."""
         return f" shard={self.shard}" if self.shard else ""
 
 
@@ -94,12 +97,13 @@ class Supervisor:
         companions: Companions | None = None,
         jitter: Callable[[], float] = clock.random,
     ) -> None:
-        """Prepare everything, start nothing.
+        """Create the supervisor, without starting any child.
 
-        ``command`` starts one child. ``using``: where its leases are. Each of the ``shards`` gets
-        ``processes`` children; with several, the leases are in each one's own. ``parent``: the process that
-        watches over this one. The ``companions`` start and end with the children. ``jitter`` draws a random
-        number in [0, 1). The others are as for the children.
+        ``command`` is the command line of one child, and ``using`` is the alias that holds the leases. Each
+        of the ``shards`` gets ``processes`` children. With several shards, each holds its own leases.
+        ``parent`` is the id of a process without which the supervisor stops. The ``companions`` start and
+        stop with the children. ``jitter`` returns a random number in [0, 1). The other arguments are the
+        same as the children's.
         """
         self.exited = threading.Event()
         self._command = command
@@ -120,21 +124,21 @@ class Supervisor:
         }
         self._several = len(shards) > 1
         self._loaded = False  # a child has loaded the project
-        self._worked = False  # a child has run jobs since all shards were last begun to be drained
-        self._left_jobs: dict[str | None, bool] = {}  # by shard, as its last child to drain has found
-        self._proven = False  # a child has come up
+        self._worked = False  # a child has run jobs in the current pass of draining all shards
+        self._left_jobs: dict[str | None, bool] = {}  # by shard: whether the last drain left due jobs undone
+        self._proven = False
         self._asked = False
         self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_last_attempt)
         self._probe_at = math.inf  # when the children tell their handlers to stop
-        self._end_at = math.inf  # when the time to stop is up
-        self._kill_at: float | None = None  # once a stop has been ordered
+        self._end_at = math.inf  # when the children should have exited
+        self._kill_at: float | None = None  # None until a stop begins
         self._code = 0
         self._touched_at = -TOUCH_EVERY
 
     def run(self) -> int:
-        """Keep the workers running until stopped, or drained, or until the first does not come up.
+        """Keep the workers running until a stop, the end of a drain, or a failure of the first to start.
 
-        Return 0 if all that had to end has ended with 0.
+        Return the exit code, which is 0 if all children and companions have stopped cleanly.
         """
         try:
             with signals.caught(self._signals):
@@ -151,12 +155,12 @@ class Supervisor:
         return self._code
 
     def stop(self) -> None:
-        """Ask for a stop cleanly, as SIGTERM does. Safe from any thread."""
+        """Request a clean stop, as SIGTERM does. Thread-safe."""
         self._asked = True
 
     @property
     def orphaned(self) -> bool:
-        """Whether the process that watches over this one is gone."""
+        """Whether the ``parent`` process is gone."""
         return self._parent is not None and system.is_orphan(self._parent)
 
     def _kill_all(self) -> None:
@@ -180,7 +184,7 @@ class Supervisor:
                 )
 
     def _probe_databases(self) -> None:
-        """Use the handlers' grace to find out whether the last hand-back will be worth waiting for."""
+        """Test the databases during the handlers' grace period, to see if the final hand-back can succeed."""
         self._probe_at = math.inf
         for shard in {seat.shard for seat in self._seats if seat.child is not None}:
             self._dead_workers[shard].probe_database()
@@ -208,10 +212,10 @@ class Supervisor:
             self._kill_the_rest()
         self._touch_heartbeat_file(now)
 
-    # Starts and ends.
+    # Starting and stopping children.
 
     def _drain_again(self) -> None:
-        """A shard's jobs may have sent jobs to one that was drained before."""
+        """Drain all shards again if any ran jobs, which may have enqueued jobs on a drained shard."""
         if self._several and self._worked and all(seat.closed for seat in self._seats):
             self._worked = False
             for seat in self._seats:
@@ -222,13 +226,13 @@ class Supervisor:
             if seat.child is None and not seat.closed and seat.start_at <= now:
                 try:
                     seat.child = Child(self._command, seat.shard)
-                except OSError as error:  # the system has no process or memory left to give
+                except OSError as error:  # the system is out of processes or memory
                     self._died(seat, f"error={error.strerror!r}", now)
             if not (self._proven or (self._several and self._loaded)):
                 break
 
     def _look_at(self, seat: _Seat, child: Child, now: float) -> None:
-        """Read a child's messages, and handle its end."""
+        """Read a child's messages, and handle its exit if it has exited."""
         code = child.listen()
         self._proven = self._proven or child.name is not None
         self._loaded = self._loaded or child.is_loaded
@@ -237,14 +241,15 @@ class Supervisor:
             return
         child.close()
         seat.child = None
-        ordered = child.end is not None  # what comes after it, such as atexit functions, concerns no job
-        self._worked |= child.has_worked or (child.name is not None and not ordered)
+        # The child's last message decides, not its exit code. Later failures, as in atexit, affect no job.
+        is_clean = child.end is not None
+        self._worked |= child.has_worked or (child.name is not None and not is_clean)
         if child.name is not None:
-            self._dead_workers[seat.shard].add(child.name, now, ordered=ordered)
+            self._dead_workers[seat.shard].add(child.name, now, ordered=is_clean)
         if self._kill_at is not None:
-            if not ordered and child.name is not None:
+            if not is_clean and child.name is not None:
                 self._code = 1
-        elif ordered:
+        elif is_clean:
             logger.info("action=child_ended worker=%s recycled=%s", child.name, child.end is End.RECYCLED)
             seat.deaths = 0
             seat.closed = seat.drained = self._drain and child.end is not End.RECYCLED
@@ -256,18 +261,18 @@ class Supervisor:
             self._died(seat, how_ended(code), now, child=child, code=code)
 
     def _kill_if_frozen(self, seat: _Seat, child: Child, now: float) -> None:
-        """Kill a child that makes no progress, unless a job of its own still has a longer lease."""
+        """Kill a child that makes no progress, unless one of its jobs still has a valid, longer lease."""
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
         if not self._dead_workers[seat.shard].is_lost(child.name):
-            child.beat_at = now - self._frozen_after + SILENCE  # when that is asked again
+            child.beat_at = now - self._frozen_after + SILENCE  # check again after ``HUNG_AFTER_SECONDS``
             return
-        child.kill()  # the next round sees to the rest
+        child.kill()  # the next round handles the exit
         child.beat_at = None
         logger.error("action=child_frozen worker=%s: it made no progress, and was killed", child.name)
 
     def _died(self, seat: _Seat, how: str, now: float, *, child: Child | None = None, code: int = 1) -> None:
-        """Record an end that nobody had asked for, and decide when to start again."""
+        """Record a child's unexpected exit, and decide whether and when to restart it."""
         seat.deaths += 1
         begun = child is not None and child.name is not None
         is_broken = not self._proven and not (self._several and child is not None and child.lacks_database)
@@ -313,7 +318,8 @@ class Supervisor:
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
     def _kill_the_rest(self) -> None:
-        self._kill_at = self._end_at = math.inf  # the host is in no hurry, so the last settle gets its time
+        # Clear the deadline. Nobody has killed the supervisor by now, so the hand-back gets its full time.
+        self._kill_at = self._end_at = math.inf
         for child in self._children():
             child.kill()
             logger.error("action=child_killed worker=%s: it had not ended in time", child.name or "unnamed")
@@ -321,10 +327,10 @@ class Supervisor:
     # The heartbeat file.
 
     def _touch_heartbeat_file(self, now: float) -> None:
-        """Touch it while every child of a shard that should run does, and makes progress."""
+        """Touch the file if, on at least one shard, all expected children run and make progress."""
         if self._heartbeat_file is None or now - self._touched_at < TOUCH_EVERY:
             return
-        # One shard is enough, or a probe would restart the workers of all because one is silent.
+        # One shard is enough, or a probe would restart all workers because a single shard is unresponsive.
         if self._dead_workers.keys() - {seat.shard for seat in self._seats if not self._is_well(seat, now)}:
             self._heartbeat_file.touch()
             self._touched_at = now

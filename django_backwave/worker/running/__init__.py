@@ -1,5 +1,5 @@
-"""One attempt at a time: slots, the threads and the event loop behind them, and the handler's run.
+"""Runs attempts: the slots, the threads and the event loop behind them, and the call of the handler.
 
-``slots.py`` gives an attempt to ``threads.py`` or ``coroutines.py``, which surround it with ``cleanup.py``.
-``execution.py`` runs it, ``state.py`` has its fields, and ``outcomes.py`` judges how it has ended.
+``slots.py`` passes an attempt to ``threads.py`` or ``coroutines.py``, which wrap it in ``cleanup.py``.
+``execution.py`` runs the attempt, ``state.py`` has its fields, and ``outcomes.py`` determines its outcome.
 """

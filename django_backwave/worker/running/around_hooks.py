@@ -1,4 +1,4 @@
-"""Runs a handler within the project's ``AROUND`` hooks, the first of them outermost."""
+"""Runs a handler inside the project's ``AROUND`` hooks. The first hook is the outermost."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -12,7 +12,7 @@ from django_backwave.client.context import JobContext
 
 
 def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
-    """Return what a function returns. No hook can turn its failure into a success."""
+    """Call a function inside the hooks, and return its result. A hook can't suppress its exception."""
     raised: BaseException | None = None
     with ExitStack() as stack:
         try:
@@ -32,7 +32,7 @@ def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: C
 async def asurrounded[T](
     around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], Awaitable[T]]
 ) -> T:
-    """Do what ``surrounded`` does with an async handler."""
+    """The async version of ``call_with_hooks``."""
     raised: BaseException | None = None
     async with AsyncExitStack() as stack:
         try:
@@ -43,7 +43,8 @@ async def asurrounded[T](
                         await stack.enter_async_context(manager)
                     else:
                         stack.enter_context(manager)
-            # django-tenants keeps the schema on the connection, and queries use that of the slot's thread.
+            # django-tenants stores the schema on the connection. Queries run on the connection of the slot's
+            # thread, so copy the tenant there.
             for connection in connections.all(initialized_only=True):
                 if hasattr(connection, "set_tenant") and hasattr(connection, "tenant"):
                     former = await _swap_tenant(connection.alias, connection.tenant)

@@ -1,4 +1,4 @@
-"""Asks a job's own backoff function when to retry a failure."""
+"""Calls a job's custom backoff function to decide when to retry a failure."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -26,7 +26,7 @@ def with_own_backoff(
     raised: BaseException | None,
     earlier: Callable[[], Sequence[Attempt]],
 ) -> Outcome:
-    """Return an outcome with the delay that the task's backoff function asks for, if a retry is to come."""
+    """Return the outcome with the delay from the task's backoff function, if the job will be retried."""
     if not isinstance(outcome, Failed) or isinstance(task.backoff, Backoff):
         return outcome
     if outcome.final or outcome.delay is not None or job.failures + 1 >= job.max_attempts:

@@ -15,7 +15,7 @@ from django_backwave.worker.running.frame_locals import Bound
 
 
 def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:
-    """Return a job's arguments, or why they don't fit its handler. It makes no query."""
+    """Return a job's arguments, or a message saying why they don't fit its handler. Makes no query."""
     try:
         call = call_in(payload)
     except (ValueError, RecursionError) as error:
@@ -40,9 +40,10 @@ def _rebuilt(task: BackWaveTask, call: Call) -> Call | Arguments:
 def bound(
     task: BackWaveTask, first: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
 ) -> Callable[[], Any]:
-    """Return the handler with its arguments, after those in ``first``.
+    """Return the handler bound to the arguments in ``first``, followed by the job's arguments.
 
-    Rows are read when it is called: inside the hooks, which may choose a tenant, and an atomic transaction.
+    Model instances are loaded only when the result is called. That happens inside the hooks, which may choose
+    a tenant, and inside an atomic job's transaction.
     """
     if isinstance(arguments, Call):
         return Bound(task.func, *first, *arguments.args, **arguments.kwargs)

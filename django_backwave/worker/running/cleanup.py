@@ -1,7 +1,7 @@
-"""The cleanup around an application's code, so that the next call finds the thread as the last one did.
+"""Cleans up a thread around application code, so that one call leaves nothing behind for the next.
 
-The order matters. A stray event loop goes first, because Django hides the thread's connections behind it. The
-connections are lent last, because another thread may take them from then on.
+The order matters. A stray event loop is cleared first, because Django hides the thread's connections while a
+loop runs. The connections are lent last, because another thread may take them from then on.
 """
 
 import os
@@ -17,10 +17,10 @@ from django_backwave.worker.running.execution import Execution
 
 
 class CleanUp:
-    """Belongs to one thread. Use ``run`` for an attempt, and a ``with`` block for other code that may query.
+    """Cleans up one thread. Use ``run_attempt`` for an attempt, and ``with`` for other code that may query.
 
-    ``restore`` resets what a handler has changed in its process. It is called before connections are checked.
-    Without ``lend`` the thread keeps its connections after a block, until it calls ``hygiene.lend``.
+    ``restore`` undoes a handler's changes to its process. It is called before the connections are checked.
+    If ``lend`` is false, the thread keeps its connections until it calls ``connection_reset.lend``.
     """
 
     def __init__(self, restore: Callable[[], None] | None = None, *, lend: bool = True) -> None:
@@ -35,7 +35,7 @@ class CleanUp:
         self.hygiene.after(lend=self._lends)
 
     def call[T](self, name: str, function: Callable[[], T]) -> T:
-        """Call a function on behalf of the handler of this name, which may leave an event loop running."""
+        """Call a function for the job called ``name``. Then clean up, including any stray event loop."""
         with self:
             try:
                 return function()
@@ -43,9 +43,9 @@ class CleanUp:
                 stray_loops.clear(name)
 
     def run(self, execution: Execution, context: Context, *, lend: bool = True) -> Report:
-        """Run an attempt in a context, or put it off if it gets no connection. Then clean up.
+        """Run an attempt in the given context, or release it if the slot gets no connection. Then clean up.
 
-        Without ``lend`` the thread may go on querying, and must call ``hygiene.lend`` when it has finished.
+        If ``lend`` is false, the thread may keep querying, and must then call ``connection_reset.lend``.
         """
         needed = execution.using if execution.handler.needs_connection else None
         may_begin = self.hygiene.before(needed, execution.job)
@@ -56,11 +56,11 @@ class CleanUp:
         return report
 
     def after(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
-        """Clean up after an attempt. If it went wrong, its connection may be the cause."""
+        """Clean up after an attempt. After a failure, check its connection, which may have been the cause."""
         stray_loops.clear(execution.job.name)  # hooks and on_commit functions run after the handler
         forked_children.exit_if_forked(self._process)
         if self._restore is not None:
             self._restore()
-        # Released counts too: an atomic job that gets no connection is put off, and has not failed.
-        in_vain = isinstance(report.outcome, Failed | Released)
-        self.hygiene.after(failed_on=execution.using if in_vain else None, lend=lend)
+        # Released counts too, because an atomic job that gets no connection is released instead of failed.
+        went_wrong = isinstance(report.outcome, Failed | Released)
+        self.hygiene.after(failed_on=execution.using if went_wrong else None, lend=lend)

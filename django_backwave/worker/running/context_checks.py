@@ -1,4 +1,4 @@
-"""Refuses ``context.atomic()`` and ``context.once()`` where they could not keep their promises."""
+"""Rejects calls of ``context.atomic()`` and ``context.once()`` where their guarantees could not hold."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django_backwave.worker.running.state import AttemptState
 
 
 def refuse_atomic(attempt: AttemptState, task: BackWaveTask) -> None:
-    """Raise NotAtomic if the handler must not complete its job in a block now."""
+    """Raise NotAtomic if the handler may not enter ``context.atomic()`` now."""
     if attempt.steps is not None:
         attempt.steps.refuse_completion()
     if task.atomic:
@@ -30,7 +30,7 @@ def refuse_atomic(attempt: AttemptState, task: BackWaveTask) -> None:
 
 
 def refuse_once(attempt: AttemptState, task: BackWaveTask, name: str) -> None:
-    """Raise NotOnce if a mark could not be committed at once."""
+    """Raise NotOnce if the mark of ``context.once()`` could not be committed immediately."""
     what = f"context.once({name!r}) in {task.module_path}"
     if task.atomic:
         raise NotOnce(

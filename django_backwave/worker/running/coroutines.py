@@ -1,8 +1,8 @@
-"""Async handlers: one event loop in a thread, and a slot for each that runs.
+"""Runs async handlers: one event loop in a thread, with a long-lived task for each slot.
 
-asgiref runs the synchronous parts of a coroutine, database queries above all, in one thread for the whole
-process, where one handler's transaction would take in another's writes. So each slot has a thread-sensitive
-context, and with it a thread and connections, of its own.
+By default, asgiref runs all ``sync_to_async`` calls, including ORM queries, in one thread for the whole
+process. There, one handler's transaction would include another handler's writes. So each slot has its own
+thread-sensitive context, and with it its own thread and connections.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from django_backwave.worker.running.threads import touch_shared
 
 logger = get_logger("worker")
 
-#: Seconds for which one slot may go from handler to handler while the loop's other tasks wait.
+#: How long one slot may run handlers back to back before it yields to the loop's other tasks.
 YIELD_EVERY = 0.002
 
 
@@ -49,7 +49,7 @@ class _Started:
         return bool(self.tasks or self.calls)
 
     async def wait(self) -> None:
-        """Wait until one of them has ended."""
+        """Wait until at least one task or thread call has ended."""
         calls = [asyncio.wrap_future(call) for call in list(self.calls)]
         if left := [*self.tasks, *calls]:
             await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
@@ -60,7 +60,7 @@ _started: contextvars.ContextVar[_Started | None] = contextvars.ContextVar("back
 
 @contextmanager
 def _alone() -> Iterator[None]:
-    """Begin tasks that belong to no handler."""
+    """Don't attribute the tasks created within the block to any handler."""
     token = _started.set(None)
     try:
         yield
@@ -69,24 +69,24 @@ def _alone() -> Iterator[None]:
 
 
 class _Kept(threading.local):
-    """The ``CleanUp`` of each of the loop's threads."""
+    """Gives each thread of the loop's executor its own ``ThreadCleanup``."""
 
     def __init__(self) -> None:
-        self.clean_up = CleanUp()
+        self.cleanup = CleanUp()
 
 
 _kept = _Kept()
 
 
 def _fit[T](name: str, function: Callable[[], T]) -> T:
-    """Call a function with connections that work, and leave no open transaction or loop to the next."""
-    return _kept.clean_up.call(name, function)
+    """Call a function with working connections, and then clear any open transaction or stray event loop."""
+    return _kept.cleanup.call(name, function)
 
 
 class _Threads(ThreadPoolExecutor):
-    """The loop's threads for blocking calls (``asyncio.to_thread``), which no cancellation stops.
+    """The loop's default executor, which runs ``asyncio.to_thread`` calls. Such calls can't be cancelled.
 
-    Each call is noted with the handler that made it, whose attempt ends only after all its calls.
+    Each call is recorded for the handler that made it, whose attempt ends only after all its calls.
     """
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -101,20 +101,20 @@ class _Threads(ThreadPoolExecutor):
     def close(self) -> None:
         """Close each thread's connections, and wait for the threads to end."""
         count = len(self._threads)
-        together = threading.Barrier(max(1, count))  # so that no thread takes two of these calls
+        barrier = threading.Barrier(max(1, count))  # so that each thread takes exactly one of these calls
 
-        def leave() -> None:
+        def close_connections() -> None:
             close_all()
-            together.wait()
+            barrier.wait()
 
-        self._max_workers = count  # and no new thread may start and take one of the calls
+        self._max_workers = count  # so that no new thread starts and takes one of the calls
         for _ in range(count):
-            super().submit(leave)
+            super().submit(close_connections)
         self.shutdown()
 
 
 class Coroutines:
-    """Runs async handlers, as many at once as are submitted, each in a slot that is used again."""
+    """Runs all submitted async handlers concurrently, each in a reusable slot."""
 
     def __init__(self, *, ended: Callable[[Report], Execution | None]) -> None:
         self._ended = ended
@@ -134,7 +134,7 @@ class Coroutines:
         self.thread.start()
 
     def submit(self, execution: Execution) -> None:
-        """Run an attempt. Safe from any thread."""
+        """Run an attempt. Thread-safe."""
         self._loop.call_soon_threadsafe(self._place, execution)
 
     def stop(self) -> None:
@@ -148,7 +148,7 @@ class Coroutines:
             try:
                 self._loop.run_forever()
             except BaseException:
-                # SystemExit in a task that a handler began, and left alone, ends `run_forever`.
+                # SystemExit in a task that a handler started, and never awaited, ends ``run_forever``.
                 logger.exception("action=loop_interrupted: a handler's own task raised")
             if self._stopping:
                 self._close()
@@ -175,7 +175,7 @@ class Coroutines:
         inbox.put_nowait(execution)
 
     def _slot_broke(self, slot: asyncio.Task[None]) -> None:
-        """End the thread, and with it the worker: nobody would report the attempt in that slot."""
+        """Stop the loop's thread, and with it the worker, because the slot's attempt would go unreported."""
         self._broken = (None if slot.cancelled() else slot.exception()) or RuntimeError("a slot ended")
         self._loop.stop()
 
@@ -184,38 +184,38 @@ class Coroutines:
         touch_shared()
         following: Execution | None = None
         while not self._stopping:
-            async with ThreadSensitiveContext() as mine:  # a new one gets a new thread
-                following = await self._serve_in(mine, inbox, following)
-                if _has_thread(mine):
+            async with ThreadSensitiveContext() as thread_context:  # each new context gets a new thread
+                following = await self._serve_in(thread_context, inbox, following)
+                if _has_thread(thread_context):
                     await self._undisturbed(_in_thread(close_all))
 
     async def _serve_in(
         self,
-        mine: ThreadSensitiveContext,
+        thread_context: ThreadSensitiveContext,
         inbox: asyncio.Queue[Execution | None],
         following: Execution | None,
     ) -> Execution | None:
-        """Run attempts until the loop stops or the slot's thread is spoiled; return the next one, if any."""
-        clean_up, base = CleanUp(), contextvars.copy_context()
-        has_thread = is_spoiled = False
-        while not (self._stopping or is_spoiled):
+        """Run attempts until the loop stops or the slot needs a new thread. Return any pending attempt."""
+        cleanup, base = CleanUp(), contextvars.copy_context()
+        has_thread = needs_new_thread = False
+        while not (self._stopping or needs_new_thread):
             execution = following or await self._undisturbed(inbox.get())
             if execution is None:
                 continue
-            if has_thread and await self._undisturbed(_in_thread(clean_up.hygiene.before)) is False:
+            if has_thread and await self._undisturbed(_in_thread(cleanup.hygiene.before)) is False:
                 report = execution.put_off()
             else:
                 report = await self._attempt(execution, startup_context.current.for_job(base))
-            has_thread = has_thread or _has_thread(mine)
+            has_thread = has_thread or _has_thread(thread_context)
             if has_thread:
                 # This queues behind the handler's calls in that thread, so it also waits for them.
-                after = partial(_after, clean_up, execution, report)
-                is_spoiled = bool(await self._undisturbed(_in_thread(after)))
+                after = partial(_after, cleanup, execution, report)
+                needs_new_thread = bool(await self._undisturbed(_in_thread(after)))
             following = self._ended(report)
             if following is None:
                 self._idle.append(inbox)
             elif clock.monotonic() >= self._yield_at:
-                # Handlers that never wait would keep the others from going on.
+                # Yield, because handlers that never await would starve the other slots.
                 await self._undisturbed(asyncio.sleep(0))
                 self._yield_at = clock.monotonic() + YIELD_EVERY
         return following
@@ -223,9 +223,9 @@ class Coroutines:
     async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
         started = _Started(execution.job.name)
         context.run(_started.set, started)
-        # The task begins at once, so a handler that never waits costs no round of the loop.
+        # The task starts eagerly, so a handler that never suspends costs no iteration of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
-        if task.done():  # it never waited
+        if task.done():  # the handler never suspended
             report = None if task.cancelled() else task.result()
         else:
             execution.interrupt = partial(self._loop.call_soon_threadsafe, task.cancel)
@@ -247,7 +247,7 @@ class Coroutines:
     async def _undisturbed[T](self, work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T | None:
         """Wait for work even if this slot is cancelled. Return None if the work itself was cancelled.
 
-        A handler may cancel every task of the loop. It must not take the slots of others with it.
+        A handler may cancel every task of the loop. That must not end the slots' own tasks.
         """
         if isinstance(work, asyncio.Task):
             task = work
@@ -265,12 +265,12 @@ class Coroutines:
 
 
 def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -> str | None:
-    """Return a warning if a handler has succeeded, and has left tasks that it meant to go on."""
+    """Return a warning if a handler has succeeded while tasks that it started are still running."""
     if execution.report is None or not isinstance(execution.report.outcome, Succeeded):
         return None
-    going_on = (task.get_coro() for task in tasks if not (task.done() or task.cancelling()))
-    # The loop's own tasks that close async generators have no coroutine of this type.
-    if not (names := sorted({each.__qualname__ for each in going_on if isinstance(each, CoroutineType)})):
+    running = (task.get_coro() for task in tasks if not (task.done() or task.cancelling()))
+    # The type check skips the loop's own tasks that close async generators.
+    if not (names := sorted({each.__qualname__ for each in running if isinstance(each, CoroutineType)})):
         return None
     return (
         f"{execution.job.name} has returned before its tasks, which are now cancelled: {', '.join(names)}. "
@@ -279,26 +279,26 @@ def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -
     )
 
 
-def _after(clean_up: CleanUp, execution: Execution, report: Report) -> bool:
-    """Make a slot's thread fit for the next job, and return whether it is spoiled."""
-    clean_up.after(execution, report)
+def _after(cleanup: CleanUp, execution: Execution, report: Report) -> bool:
+    """Clean up a slot's thread after an attempt, and return whether the thread must be replaced."""
+    cleanup.after(execution, report)
     return stray_loops.is_spoiled()
 
 
 def _has_thread(context: ThreadSensitiveContext) -> bool:
-    """Whether a slot has a thread of its own: one whose handlers never left the loop has none."""
+    """Whether a slot has a thread yet. It gets one at its first ``sync_to_async`` call."""
     return context in SyncToAsync.context_to_thread_executor
 
 
 async def _in_thread[T](function: Callable[[], T]) -> T:
-    """Run a function in the thread of the slot that this is called in."""
+    """Run a function in the current slot's thread."""
     return await sync_to_async(function)()
 
 
 def _task_factory(
     loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
 ) -> asyncio.Task[Any]:
-    """Make tasks as asyncio does, and note those that a handler begins."""
+    """Create a task as asyncio does, and record it if a handler has started it."""
     context = options.get("context")
     task = asyncio.Task(coroutine, loop=loop, **options)
     started = context.get(_started) if context is not None else _started.get()

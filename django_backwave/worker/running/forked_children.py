@@ -1,13 +1,13 @@
-"""Ends a process that a handler has forked, once it has left the handler."""
+"""Exits a process that a handler has forked, if that process returns from the handler."""
 
 import os
 import traceback
 
 
 def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
-    """Unless this is the process ``pid``, exit with the code and the message that Python would give.
+    """If this process is a fork of ``pid``, exit with the code and message that Python would give.
 
-    Nothing else may run in a fork: the worker's code would report the attempt a second time.
+    A fork must not continue into the worker's code, which would report the attempt a second time.
     """
     if os.getpid() == pid:
         return
@@ -26,5 +26,5 @@ def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
 
 
 def _print(text: str) -> None:
-    # Not through sys.stderr, whose lock another thread may have held at the fork.
+    # Avoid sys.stderr, whose lock another thread may have held at the fork.
     os.write(2, text.encode(errors="backslashreplace"))

@@ -1,4 +1,4 @@
-"""Keeps arguments and outputs out of this package's frames, whose variables error trackers send along."""
+"""Keeps job arguments and outputs out of this package's frames, whose locals error trackers would upload."""
 
 import inspect
 import sys
@@ -7,7 +7,8 @@ from functools import partial
 from traceback import walk_tb
 from typing import Any
 
-#: Python 3.12 would close a suspended generator or coroutine whose frame is cleared. Later versions refuse.
+#: Frames with these flags are not cleared on Python 3.12, where that would close a suspended generator or
+#: coroutine. Later versions raise an error instead.
 _SPARED = (
     inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
     if sys.version_info < (3, 13)
@@ -16,7 +17,7 @@ _SPARED = (
 
 
 class Bound(partial[Any]):
-    """A handler with its arguments, which its ``repr`` leaves out."""
+    """A handler bound to its arguments. Its ``repr`` hides the arguments."""
 
     __slots__ = ()
 
@@ -25,7 +26,7 @@ class Bound(partial[Any]):
 
 
 def forget_variables(error: BaseException) -> None:
-    """Clear our own frames in an exception, its causes and its group. The project's frames stay."""
+    """Clear this package's frames in an exception, its causes and its group members. Keep all others."""
     seen: set[int] = set()
     left: list[BaseException | None] = [error]
     while left:
@@ -35,7 +36,7 @@ def forget_variables(error: BaseException) -> None:
         left += [each.__cause__, each.__context__]
         left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         for frame, _ in walk_tb(each.__traceback__):
-            is_ours = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
-            if is_ours and not frame.f_code.co_flags & _SPARED:
-                with suppress(RuntimeError):  # the frame still runs
+            is_in_package = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
+            if is_in_package and not frame.f_code.co_flags & _SPARED:
+                with suppress(RuntimeError):  # the frame is still executing
                     frame.clear()

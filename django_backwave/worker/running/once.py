@@ -25,10 +25,10 @@ from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_c
 
 
 class MarkWriter(NamedTuple):
-    """Writes marks over the handler's connection, or else over one of its own. Each write is safe to repeat.
+    """Writes marks on the handler's connection, or else on a temporary one. Each write is safe to repeat.
 
-    The handler's connection may have died in a slow effect, have a stricter isolation level, or be reading an
-    old snapshot of SQLite. ``own_using``: the worker's alias for the same database.
+    The handler's connection may have died during a slow effect, have a stricter isolation level, or be
+    reading an old SQLite snapshot. ``own_using`` is the worker's alias for the same database.
     """
 
     using: str
@@ -37,7 +37,7 @@ class MarkWriter(NamedTuple):
 
     @session_changes.ours()
     def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
-        """Call a function of the store. ``may_connect``: whether to open this thread's connection for it."""
+        """Call a store function. ``may_connect``: whether this thread's connection may be opened for it."""
         connection = connections[self.using]
         if (may_connect or connection.connection is not None) and autocommits(self.using):
             try:
@@ -49,7 +49,7 @@ class MarkWriter(NamedTuple):
 
 
 class OnceBlock:
-    """The block around one effect, for ``with`` and for ``async with``."""
+    """The context manager that ``context.once()`` returns. It supports ``with`` and ``async with``."""
 
     def __init__(
         self,
@@ -63,9 +63,10 @@ class OnceBlock:
         switch: StopSwitch,
         refuse: Callable[[], None],
     ) -> None:
-        """``job`` and ``worker`` are for the fence. ``refuse`` raises NotOnce where a mark cannot be kept.
+        """Create the block for the mark called ``name``.
 
-        ``recording`` surrounds each write. ``thread``: the one that runs the handler.
+        The fence needs ``job`` and ``worker``. ``refuse`` raises NotOnce if the mark could not be committed.
+        ``recording`` wraps each write. ``thread`` is the id of the handler's thread.
         """
         self._name = check_mark(name)
         self._job = job
@@ -92,7 +93,7 @@ class OnceBlock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Mark the effect as done, after a clean end; after an exception it stays begun."""
+        """Mark the effect as done, unless the block has raised. In that case the mark stays begun."""
         once = self._once
         if kind is not None or once is None or once.done:
             return
@@ -103,12 +104,15 @@ class OnceBlock:
             self._stop()
 
     async def __aenter__(self) -> Once:
-        """Do what ``with`` does, in the slot's own thread."""
+        """Run ``__enter__`` in the slot's thread."""
         self._thread = None
         return await sync_to_async(self._enter_for_coroutine)()
 
     def _enter_for_coroutine(self) -> Once:
-        """The block may query in another thread, and must not have to wait for the mark's connection."""
+        """Enter the block. During a shortage, give up a connection that was opened only for the mark.
+
+        The block may query from another thread, which must not have to wait for that connection.
+        """
         connection = connections[self._writer.using]
         is_only_for_mark = connection.connection is None
         once = self.__enter__()
@@ -119,11 +123,11 @@ class OnceBlock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Do what ``with`` does, in the slot's own thread."""
+        """Run ``__exit__`` in the slot's thread."""
         await sync_to_async(self.__exit__)(kind, error, trace)
 
     def _write[T](self, write: Callable[..., T]) -> T:
-        # Nobody would close a connection that is opened in a thread which the handler has started.
+        # Don't connect in a thread that the handler has started, because nothing would close that connection.
         with self._recording():
             return self._writer.write(write, may_connect=self._thread in (None, threading.get_ident()))
 

@@ -1,4 +1,4 @@
-"""Shows where a handler that still runs is stuck."""
+"""Formats the stack of a running handler, to show where it is stuck."""
 
 import sys
 import traceback
@@ -9,7 +9,7 @@ from django_backwave.worker.running.errors import TRACEBACK_LENGTH, storable
 
 
 def stack_of_thread(thread: int) -> str:
-    """Return a thread's frames from its handler on, as in a traceback. It shows no variables."""
+    """Format a thread's stack like a traceback, starting at the handler. Local variables are not shown."""
     if (innermost := sys._current_frames().get(thread)) is None:
         return ""
     frames = list(traceback.walk_stack(innermost))[::-1]
@@ -19,7 +19,7 @@ def stack_of_thread(thread: int) -> str:
 
 
 def as_log_suffix(stack: str) -> str:
-    """Return the text that ends a log line with a stack, if there is one."""
+    """Format a stack for the end of a log line. An empty stack gives an empty string."""
     return f". Its stack (most recent call last):\n{stack.rstrip()}" if stack else ""
 
 

@@ -1,7 +1,7 @@
-"""Frees a thread of the event loop that a handler has left running in it.
+"""Clears an event loop that a handler has left running in its thread.
 
-Playwright's sync API does that if a handler fails between ``start()`` and ``stop()``. Django then takes the
-thread for a coroutine: it hides the thread's connections, and refuses every query.
+Playwright's sync API leaves one if a handler fails between ``start()`` and ``stop()``. Django then treats the
+thread as an async context: it hides the thread's connections, and refuses every query.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ _thread = _Thread()
 
 
 def clear(name: str) -> None:
-    """Clear a loop that the handler of this name has left running. Call this as soon as the handler ends."""
-    # With that variable Django works beside a loop, and a handler may keep one on purpose.
+    """Clear any loop that the job called ``name`` has left running. Call this as soon as its handler ends."""
+    # With DJANGO_ALLOW_ASYNC_UNSAFE, Django works despite a running loop, so a handler may keep one.
     if asyncio._get_running_loop() is not None and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         _clear(name)
 
@@ -33,8 +33,8 @@ def clear(name: str) -> None:
 def same_loop(name: str) -> Iterator[None]:
     """Restore the thread's running loop, or its lack of one, after the block.
 
-    Use it inside a transaction. Django finds the transaction's connection only under the loop that it began
-    with.
+    Use this inside a transaction. Django finds the transaction's connection only under the same loop as when
+    the transaction began.
     """
     before = asyncio._get_running_loop()
     try:
@@ -42,7 +42,7 @@ def same_loop(name: str) -> Iterator[None]:
     finally:
         if before is None and asyncio._get_running_loop() is not None:
             _clear(name)
-        elif asyncio._get_running_loop() is not before:  # the handler has stopped a loop that was kept
+        elif asyncio._get_running_loop() is not before:  # the handler has stopped a loop that ran before
             asyncio._set_running_loop(before)
             _thread.is_spoiled = True
 
@@ -59,25 +59,25 @@ def _clear(name: str) -> None:
 
 
 def is_spoiled() -> bool:
-    """Whether this thread should be replaced: the library that owns the loop still has its state there."""
+    """Whether this thread had a stray loop. The library that owned the loop still has state in the thread."""
     return _thread.is_spoiled
 
 
 def replacing_spoiled(work: Callable[[], None]) -> None:
-    """Call ``work``. Whenever it returns from a spoiled thread, call it again in a new one.
+    """Call ``work``. Whenever it returns and its thread needs replacing, call it again in a new thread.
 
-    This thread waits meanwhile, so that whoever watches it need not know of the others.
+    The original thread waits meanwhile, so that the worker can keep monitoring only that one.
     """
-    spoiled = threading.Event()
+    needs_new_thread = threading.Event()
 
     def run() -> None:
         work()
         if is_spoiled():
-            spoiled.set()
+            needs_new_thread.set()
 
     run()
-    while spoiled.is_set():
-        spoiled.clear()
+    while needs_new_thread.is_set():
+        needs_new_thread.clear()
         thread = threading.Thread(target=run, name=threading.current_thread().name, daemon=True)
         thread.start()
         thread.join()

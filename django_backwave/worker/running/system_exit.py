@@ -9,7 +9,7 @@ from django_backwave.client.context import StopSwitch
 
 
 def counts_as_return(error: BaseException, switch: StopSwitch) -> bool:
-    """Whether an exception is an exit with status 0, of code that nobody has told to stop half way."""
+    """Whether an exception is an exit with status 0 that no stop request or signal has caused."""
     if not isinstance(error, SystemExit) or switch.reason is not None:
         return False
     is_success = error.code is None or (isinstance(error.code, int) and error.code == 0)
@@ -17,9 +17,10 @@ def counts_as_return(error: BaseException, switch: StopSwitch) -> bool:
 
 
 def _comes_from_signal_handler(error: BaseException) -> bool:
-    """Many scripts answer SIGTERM with ``sys.exit(0)``, and the signal may reach a runner before its worker.
+    """Whether the exit was raised in a signal handler.
 
-    Python passes a signal handler the frame that it interrupts, so look for a call with that argument.
+    Many scripts handle SIGTERM with ``sys.exit(0)``, and the signal may reach a runner before its worker.
+    Python passes the interrupted frame to a signal handler, so look for a call with that argument.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return any(argument is caller for caller, called in pairwise(frames) for argument in _arguments(called))

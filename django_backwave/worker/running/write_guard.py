@@ -1,6 +1,6 @@
 """Refuses the writes of an atomic handler that would commit outside its transaction (G7, G17).
 
-It doesn't see COPY, an SQL function that writes, or what a thread does that the handler has started itself.
+The guard doesn't see COPY, SQL functions that write, or queries in threads that the handler starts itself.
 """
 
 import asyncio
@@ -19,16 +19,16 @@ from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 from django_backwave.worker.database.connections import of_all_threads
 
-#: A statement that writes; comments or common table expressions may come first.
+#: Matches a statement that writes. Comments or common table expressions may come first.
 _WRITES = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
     re.IGNORECASE | re.DOTALL,
 )
 
-#: On SQLite these would wait for the handler's own lock, and the write would never be seen.
+#: On SQLite, these would block on the handler's own lock, before the guard could see the write that follows.
 _LOCKS = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
 
-#: The statements that end a transaction: on every database, and on MariaDB and MySQL.
+#: Statements that end a transaction. The second pattern matches the implicit commits of MariaDB and MySQL.
 _ENDS = re.compile(r"\s*(?:COMMIT|END|ROLLBACK)(?:\s+(?:WORK|TRANSACTION))?\s*(?:;|$)", re.IGNORECASE)
 _ENDS_ON_MYSQL = re.compile(
     r"\s*(?:(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY)|ALTER|RENAME|TRUNCATE|LOCK)\s", re.IGNORECASE
@@ -44,12 +44,12 @@ def is_write(sql: Any) -> bool:
 
 
 def _is_celery_result(sql: Any) -> bool:
-    """Celery stores a task's result before its commit, in whichever backend."""
+    """Whether a statement is for Celery's result tables. Celery stores a result before the task commits."""
     return "django_celery_results_" in str(sql)
 
 
 class _Transaction:
-    """A handler's transaction. ``is_open`` is for copies of its context, which may outlive it."""
+    """An atomic handler's transaction. Copies of the handler's context may outlive it, hence ``is_open``."""
 
     def __init__(self, using: str, name: str) -> None:
         self.using, self.connection, self.name = using, connections[using], name
@@ -75,7 +75,7 @@ class _Transaction:
             )
 
     def warn_if_outside(self, sql: str) -> None:
-        """For a statement on "default", which is where an application's rows are."""
+        """Warn about a write to "default", the application's database, if the transaction is elsewhere."""
         if self.using != DEFAULT_DB_ALIAS and is_write(sql) and not _is_celery_result(sql):
             mistakes.warn(
                 "outside_transaction",
@@ -104,9 +104,9 @@ _current: ContextVar[_Transaction | None] = ContextVar("backwave_transaction", d
 
 @contextmanager
 def writing_only_to(using: str, name: str) -> Iterator[None]:
-    """Refuse writes by another connection to this alias, and writes that no router sends to it.
+    """Refuse writes by a second connection to this alias, and writes that a router has sent elsewhere.
 
-    It goes by statement, so that a handler which names the database itself keeps working.
+    Each statement is checked, not the router, so that a handler that names the database explicitly works.
     """
     _guard_all_connections()
     home, transaction = jobs_database(), _Transaction(using, name)
@@ -125,7 +125,7 @@ def writing_only_to(using: str, name: str) -> Iterator[None]:
 
 @cache
 def _guard_all_connections() -> None:
-    """Guard every connection. Only the first atomic handler calls for this, so web processes pay nothing."""
+    """Guard every connection. This first runs for an atomic handler, so web processes pay nothing."""
     connection_created.connect(_guard)
     for connection in of_all_threads():
         _guard(connection)
@@ -133,7 +133,7 @@ def _guard_all_connections() -> None:
 
 def _guard(connection: Any, **_: Any) -> None:
     if _guard_other_connection not in connection.execute_wrappers:
-        # In front, because whoever has added a wrapper removes the last one.
+        # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
         connection.execute_wrappers.insert(0, _guard_other_connection)
 
 
