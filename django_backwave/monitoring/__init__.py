@@ -1,6 +1,7 @@
-"""Tells people how the jobs are doing. Nothing in the kernel or an add-on needs it.
+"""Reports on the state of jobs and workers. Neither the kernel nor an add-on depends on this package.
 
-``reads/`` gets the figures, ``findings.py`` and ``rules.py`` say what counts as stuck, and ``needs_attention.py``
-and ``health.py`` apply that to pages and probes. ``why.py`` explains one job. ``doctor.py`` runs
-``doctor_checks/``, and ``bridge_checks.py`` has its checks of RabbitMQ.
+- ``reads/`` queries the metrics. ``findings.py`` and ``rules.py`` define what counts as stuck.
+- ``needs_attention.py`` applies the rules for the admin's pages, and ``health.py`` for the health check.
+- ``why.py`` explains why one job doesn't run.
+- ``doctor.py`` runs ``doctor_checks/``. ``bridge_checks.py`` adds its checks of RabbitMQ and outboxes.
 """

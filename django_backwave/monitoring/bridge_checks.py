@@ -1,4 +1,4 @@
-"""The doctor's checks of RabbitMQ and of the outboxes. They run only where a project uses these."""
+"""The doctor's checks of RabbitMQ and of the outboxes. Each runs only if the project uses the feature."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,7 +40,7 @@ def _of_the_broker() -> Iterator[Result]:
     yield _result("rabbitmq", Severity.OK, f"{broker} accepts the login.")
     for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
         yield _result("broker-queues", Severity.WARNING, f"{queue}: {STREAM_LOSES}.", f"{STREAM_REMEDY}.")
-    told = [
+    summaries = [
         f"{queue}: {counted(depth.messages, 'message')}, {counted(depth.consumers, 'consumer')}."
         if depth
         else f"{queue}: missing."
@@ -48,9 +48,9 @@ def _of_the_broker() -> Iterator[Result]:
     ]
     if not all(depth and depth.consumers for depth in depths.values()):
         remedy = "Start manage.py backwave_consume, with --declare for a missing broker queue."
-        yield _result("broker-queues", Severity.WARNING, " ".join(told), remedy)
-    elif told:
-        yield _result("broker-queues", Severity.OK, " ".join(told))
+        yield _result("broker-queues", Severity.WARNING, " ".join(summaries), remedy)
+    elif summaries:
+        yield _result("broker-queues", Severity.OK, " ".join(summaries))
 
 
 def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
@@ -61,7 +61,7 @@ def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
             needed.setdefault(receiver.database, set()).add(INBOX)
     commands = []
     for using, queues in needed.items():
-        with suppress(DatabaseError), time_limit(limits.timeout, using):  # it may lack our tables
+        with suppress(DatabaseError), time_limit(limits.timeout, using):  # the tables may be missing there
             queues |= {queue for queue in QUEUES if ready_jobs(using).filter(queue=queue).exists()}
             if unserved := Figures(using).without_workers(queues):
                 option = "--shard" if using in conf.shards() else "--database"

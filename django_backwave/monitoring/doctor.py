@@ -1,4 +1,4 @@
-"""The doctor's answers: the store's own checks, and the rules' verdicts under the doctor's thresholds."""
+"""Runs the doctor: the checks of ``doctor_checks/``, and the rules with the doctor's thresholds."""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
@@ -18,7 +18,7 @@ from django_backwave.monitoring.reads.metrics import Bounds, Figures
 from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
 
-#: The checks that find what this package never writes itself.
+#: The rule checks that report an error and not a warning, because they find rows this package never writes.
 ERRORS = {"stranded-children"}
 
 CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
@@ -32,28 +32,26 @@ def examine(
     others: Sequence[str] = (),
     now: datetime | None = None,
 ) -> list[Result]:
-    """Return the answer of every check, in a fixed order; writes nothing and holds no snapshot.
+    """Return the result of every check, in a fixed order. Writes nothing and holds no snapshot.
 
-    ``known`` are the job names that this code defines, None if that cannot be said. A check that cannot be
-    made says so instead of ending the others. The rules also judge the databases in ``others``.
+    ``known`` are the job names that this code defines, or None if discovery failed. A check that can't run
+    reports that in its result, and the others continue. The rules also run on the databases in ``others``.
     """
     limits = limits or Limits()
     bounds = Bounds(dead=max(MOST, limits.dead + 1), waiting=max(MOST, limits.dead + 1), children=limits.rows)
-    figures, elsewhere = (
-        Figures(using, bounds, is_main=True, now=now),
-        [Figures(each, bounds) for each in others],
-    )
-    judged = [Group((check,), partial(_check, check, figures, elsewhere, limits)) for check in CHECKS]
-    judged.append(Group(("undeclared-steps",), partial(_check_steps, known, limits, using)))
-    all_groups = list(groups(known, judged, limits, using, now))
-    if elsewhere:  # after the rules, whose reads find it out
+    metrics = Figures(using, bounds, is_main=True, now=now)
+    elsewhere = [Figures(each, bounds) for each in others]
+    rule_groups = [Group((check,), partial(_check, check, metrics, elsewhere, limits)) for check in CHECKS]
+    rule_groups.append(Group(("undeclared-steps",), partial(_check_steps, known, limits, using)))
+    all_groups = list(groups(known, rule_groups, limits, using, now))
+    if elsewhere:  # last, because the rules' reads reveal which databases don't answer
         all_groups.append(Group(("other-databases",), partial(_check_others, elsewhere)))
     results = [result for group in all_groups for result in answers(group, limits, using)]
     return _after_write_lock(results)
 
 
 def _after_write_lock(results: list[Result]) -> list[Result]:
-    """If SQLite's write lock keeps workers out, say that it comes first: it sets off other warnings."""
+    """If SQLite's write lock blocks the workers, advise fixing it first, because it causes other warnings."""
     locked = reason("database-locked").text
     lock = next((each for each in results if each.text == locked), None)
     if lock is None:
@@ -85,34 +83,35 @@ def _check_steps(known: Collection[str] | None, limits: Limits, using: str) -> I
 
 
 def _given(limits: Limits) -> rules.Thresholds:
-    """Return the thresholds of the flags. The setting has the others."""
+    """Return the thresholds given as command options. The others come from the setting ``THRESHOLDS``."""
     flags = {"max_due_age": limits.due_age, "max_paused": limits.pause_age, "max_running": limits.running}
     given = rules.thresholds_of(flags | {"max_dead": limits.dead})
-    if limits.due_age is not None:  # it is a bound for backlogs, and these are none
+    if limits.due_age is not None:  # that option is meant for backlogs, so cap it for the rules below
         brief = min(conf.threshold("max_standstill", None), limits.due_age)
         given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), brief)
         given["schedule-failing"] = rules.ANY
     return given
 
 
-def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: Limits) -> Iterator[Result]:
-    def concerns(of: Figures) -> list[Concern]:
-        its = [name for name, rule in rules.RULES.items() if rule.check == check]
-        return [each for each in rules.found(of, its) if rules.needs_attention(each, _given(limits))]
+def _check(check: str, metrics: Figures, elsewhere: Sequence[Figures], limits: Limits) -> Iterator[Result]:
+    def concerns(source: Figures) -> list[Concern]:
+        rule_names = [name for name, rule in rules.RULES.items() if rule.check == check]
+        all_found = rules.found(source, rule_names)
+        return [each for each in all_found if rules.needs_attention(each, _given(limits))]
 
     with skipping():
-        found = concerns(figures)
-        asks = [ask_why(found)]
+        found = concerns(metrics)
+        why_hints = [ask_why(found)]
     for other in (each for each in elsewhere if not (each.failed or each.absent)):
-        theirs = other.read(partial(concerns, other)) or []
-        found += [each._replace(text=f"{other.using}: {each.text}") for each in theirs]
-        if theirs:
-            asks.append(other.read(partial(ask_why, theirs, other.using)) or "")
+        other_concerns = other.read(partial(concerns, other)) or []
+        found += [each._replace(text=f"{other.using}: {each.text}") for each in other_concerns]
+        if other_concerns:
+            why_hints.append(other.read(partial(ask_why, other_concerns, other.using)) or "")
     if named := found[:MOST_NAMED]:
         more = " backwave_status lists the others." if named != found else ""
         yield Result(
             check=check,
             severity=Severity.ERROR if check in ERRORS else Severity.WARNING,
             text=" ".join(dict.fromkeys(each.text for each in named)) + more,
-            remedy=" ".join(filter(None, [*dict.fromkeys(each.remedy for each in named), *asks])),
+            remedy=" ".join(filter(None, [*dict.fromkeys(each.remedy for each in named), *why_hints])),
         )

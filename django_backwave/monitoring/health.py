@@ -1,4 +1,4 @@
-"""The health check. Each process keeps the facts for a while, so asking can't load the database."""
+"""The health check. Each process caches the results, so frequent probes can't overload the database."""
 
 import math
 import threading
@@ -14,10 +14,14 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads.queues import MOST
 
-#: Seconds for which facts are kept, and a count of more than so many dead jobs, which takes long.
-BRIEFLY, LONG, MANY_DEAD = 5.0, 60.0, 1_000
+#: Seconds for which results are cached.
+BRIEFLY = 5.0
 
-#: The rules that a health check may ask, except that of dead jobs.
+#: Counting more than ``MANY_DEAD`` dead letters is slow, so such a count is cached for longer.
+LONG = 60.0
+MANY_DEAD = 1_000
+
+#: The rules that a health check can use. The rule for dead letters has a cache of its own.
 _ASKED = [
     name
     for name, rule in rules.RULES.items()
@@ -28,11 +32,11 @@ type Dead = dict[JobState, Counts]
 
 
 class Kept[T]:
-    """Keeps what a function has read of each database. One thread reads, and the others wait a little."""
+    """Caches a function's result per database. One thread refreshes it, and the others wait briefly."""
 
     def __init__(self, seconds: Callable[[T | None], float], read: Callable[[str], T | None]) -> None:
         self._seconds, self._read = seconds, read
-        self._locks: dict[str, threading.Lock] = {}  # a slow database must not hide the others
+        self._locks: dict[str, threading.Lock] = {}  # per database, so a slow one doesn't block the others
         self.found: dict[str, tuple[float, T | None]] = {}
 
     def __call__(self, using: str) -> T | None:
@@ -51,16 +55,16 @@ class Kept[T]:
 
 
 def _read_facts(using: str) -> list[Concern] | None:
-    figures = Figures(using)
-    found = figures.read(lambda: list(rules.found(figures, _ASKED)))
-    return [] if figures.absent else found
+    metrics = Figures(using)
+    found = metrics.read(lambda: list(rules.found(metrics, _ASKED)))
+    return [] if metrics.absent else found
 
 
 def _read_dead(using: str) -> Dead | None:
-    figures = Figures(using, Bounds(dead=MOST))
-    found = figures.read(lambda: figures.dead)
+    metrics = Figures(using, Bounds(dead=MOST))
+    found = metrics.read(lambda: metrics.dead)
     return (
-        {state: Counts(Counter(), more=not figures.absent) for state in GIVEN_UP} if found is None else found
+        {state: Counts(Counter(), more=not metrics.absent) for state in GIVEN_UP} if found is None else found
     )
 
 
@@ -69,18 +73,19 @@ def _dead_kept_for(dead: Dead | None) -> float:
     return LONG if is_many else BRIEFLY
 
 
-facts, dead_jobs = Kept(lambda _: BRIEFLY, _read_facts), Kept(_dead_kept_for, _read_dead)
+facts = Kept(lambda _: BRIEFLY, _read_facts)
+dead_jobs = Kept(_dead_kept_for, _read_dead)
 
 
 def with_kept_dead(using: str) -> Figures:
-    """Return figures whose count of dead jobs is the one that this process keeps."""
-    figures = Figures(using)
-    figures.dead = dead_jobs(using) or {state: Counts(Counter(), more=True) for state in GIVEN_UP}
-    return figures
+    """Return metrics that take their counts of dead letters from this process's cache."""
+    metrics = Figures(using)
+    metrics.dead = dead_jobs(using) or {state: Counts(Counter(), more=True) for state in GIVEN_UP}
+    return metrics
 
 
 def problems(thresholds: rules.Thresholds) -> list[str]:
-    """Return a sentence for each problem. That no worker is alive is one without any threshold."""
+    """Return a sentence per problem. Having no live worker is always a problem, whatever the thresholds."""
     main, *others = watched()
     thresholds = {**thresholds, "no_worker": rules.ANY}
     elsewhere = (f"{using}: {text}" for using in others for text in _problems(using, thresholds))

@@ -1,4 +1,4 @@
-"""Turns the verdicts into the overview's lines and badges: each cause once, and dead letters by error."""
+"""Turns concerns into the overview's lines and badges. Lists each cause once, and dead letters by error."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -18,7 +18,7 @@ from django_backwave.monitoring.reads.metrics import MOST_READ, Figures
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import Number
 
-#: The worst first.
+#: The label of each badge, the most severe first.
 WORDS = {
     "locked": gettext_lazy("locked"),
     "given-up": gettext_lazy("dead letters"),
@@ -36,7 +36,8 @@ WORDS = {
 _UNSERVED = ("unserved", "unserved-lane", "undeclared-limit")
 _BEHIND_A_JOB = ("behind-key", "behind-sequence")
 
-#: For a rule, those that name its cause better if they speak of the same queue, schedule or running job.
+#: Maps a rule to the rules that explain its cause better. A concern is omitted if one of those rules has a
+#: concern about the same queue, schedule or running job.
 _BETTER = {
     "late": (*_UNSERVED, "unsent", "undelivered"),
     "unsent": _UNSERVED,
@@ -55,45 +56,45 @@ _BETTER = {
     "schedule-late": ("schedule-unserved",),
 }
 
-#: What is no news while no worker is alive.
+#: The rules whose concerns are omitted while no worker is alive, because that alone explains them.
 _NEEDS_A_WORKER = {
     name
     for name, rule in rules.RULES.items()
     if rule.word in ("late", "behind", "blocked", "unserved", "silent")
 } - {"no-worker", "no-consumer", "consumer-stuck"}
 
-#: Takes a rule's name, and surrounds its check. It may suppress an error, so that the other rules go on.
+#: Takes a rule's name, and wraps that rule's check. It may suppress an error, so that other rules continue.
 type RuleGuard = Callable[[str], AbstractContextManager[object]]
 
 
 def tone(word: str) -> str:
-    """Return the colour of a word's badge."""
+    """Return the colour of a badge."""
     return "warn" if word in ("silent", "disputed", "paused") else "bad"
 
 
-def concerns(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
-    """Yield all that needs attention. After a timeout it yields what was found before."""
+def concerns(metrics: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+    """Yield every concern that needs attention. After a timeout, yield those found until then."""
     groups, found = list[Concern](), list[Concern]()
     with guard("given-up"):
-        groups.extend(_given_up(figures))
+        groups.extend(_given_up(metrics))
     subjects = {each.subject for each in groups}
     try:
-        found.extend(judged(figures, guard))
+        found.extend(judged(metrics, guard))
     finally:
         yield from groups
         yield from without_echoes(each for each in found if each.subject not in subjects)
 
 
-def judged(figures: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
-    """Yield what needs attention besides dead letters, also what only follows from something else."""
+def judged(metrics: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+    """Yield the concerns that need attention, except dead letters. Consequences of others are included."""
     for name in rules.WATCHED:
         if name != "given-up":
             with guard(name):
-                yield from rules.judge(figures, [name])
+                yield from rules.judge(metrics, [name])
 
 
 def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
-    """Leave out the concerns that only follow from another one."""
+    """Omit the concerns that are only consequences of another concern."""
     found = [each for each in concerns if not each.is_echo]
     if any(each.rule == "no-worker" for each in found):
         found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
@@ -108,13 +109,17 @@ def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
 
 
 def _by_slots(concerns: list[Concern]) -> Iterator[Concern]:
-    """Join the queues that wait for the same slots. One with thresholds of its own may page somebody."""
+    """Merge the concerns of queues that wait for the same slots.
+
+    A queue with its own thresholds stays separate, because its concern may page somebody.
+    """
     shared = defaultdict[object, list[Concern]](list)
     for each in concerns:
         if each.rule == "late" and each.blocker and not conf.thresholds_of(each.queue):
             shared[each.blocker].append(each)
     for each in concerns:
-        first, *others = same if each in (same := shared[each.blocker]) else [each]
+        same_blocker = shared[each.blocker]
+        first, *others = same_blocker if each in same_blocker else [each]
         if each is first and others:
             more = _("These queues wait for the same slots: %(queues)s.")
             names = ", ".join(visible(str(other.queue)) for other in others)
@@ -132,19 +137,19 @@ def _explained_topics(concern: Concern) -> Iterable[object]:
     return [concern.blocker] if concern.rule in _BEHIND_A_JOB else _topics(concern)
 
 
-def queue_words(figures: Figures) -> dict[str, list[str]]:
-    """Return the badges of each queue, the worst first. A pause and a lack of workers show at once."""
-    words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in figures.paused.queues})
-    unserved = (each for each in rules.found(figures, _UNSERVED) if not each.excused)
-    for each in without_echoes(each for each in (*unserved, *judged(figures)) if each.queue is not None):
+def queue_words(metrics: Figures) -> dict[str, list[str]]:
+    """Return each queue's badges, the most severe first. Pauses and missing workers show immediately."""
+    words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in metrics.paused.queues})
+    unserved = (each for each in rules.found(metrics, _UNSERVED) if not each.excused)
+    for each in without_echoes(each for each in (*unserved, *judged(metrics)) if each.queue is not None):
         words[str(each.queue)].add(each.word)
-    for queue in (queue for counts in figures.dead.values() for queue in counts.by_queue):
+    for queue in (queue for counts in metrics.dead.values() for queue in counts.by_queue):
         words[queue].add("given-up")
-    return {queue: [word for word in WORDS if word in its] for queue, its in words.items()}
+    return {queue: [word for word in WORDS if word in badges] for queue, badges in words.items()}
 
 
 def group_query(name: str, error: str | None) -> dict[str, str]:
-    """Return the filters that select the given-up jobs of a group."""
+    """Return the admin filters that select the dead letters with this job name and error."""
     if error is None:
         return {"state": JobState.QUARANTINED.label, "job": name}
     return {"state": JobState.DEAD_LETTERED.label, "job": name} | (
@@ -152,9 +157,9 @@ def group_query(name: str, error: str | None) -> dict[str, str]:
     )
 
 
-def _given_up(figures: Figures) -> Iterator[Concern]:
-    """Yield a line for each job and error in place of the rule's line for each queue."""
-    groups = sorted(figures.given_up.items(), key=lambda item: -len(item[1]))
+def _given_up(metrics: Figures) -> Iterator[Concern]:
+    """Yield one concern per job name and error. These replace the rule's one concern per queue."""
+    groups = sorted(metrics.given_up.items(), key=lambda item: -len(item[1]))
     for rank, ((name, error), ids) in enumerate(groups):
         text = ngettext(
             "%(number)s job of %(name)s was dead-lettered: %(error)s.",
@@ -167,11 +172,11 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
                 "%(number)s jobs of %(name)s were quarantined.",
                 len(ids),
             )
-        number = Number(value=len(ids), more=figures.more_given_up)
+        number = Number(value=len(ids), more=metrics.more_given_up)
         text %= {"number": number, "name": name, "error": error_label(error)}
-        if rank < MOST_COUNTED and figures.held_by_failures.by_queue:
+        if rank < MOST_COUNTED and metrics.held_by_failures.by_queue:
             held = stuck_children.count_descendants(
-                ids, have_failed=True, most=MOST_READ, using=figures.using
+                ids, have_failed=True, most=MOST_READ, using=metrics.using
             )
             if held.value:
                 count = Number(value=held.value, more=held.more or number.more)
@@ -181,5 +186,5 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
 
 
 def error_label(error: str | None) -> str:
-    """Return a group's error for people."""
+    """Return the display text for a group's error."""
     return _("quarantined") if error is None else error or _("unknown error")

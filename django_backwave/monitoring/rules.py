@@ -1,7 +1,7 @@
 """The one list of rules by which work counts as stuck. A feature that adds a way to wait adds its rule here.
 
-A rule yields what it finds, however small, and names the threshold that judges it. ``needs_attention`` judges
-by the setting ``THRESHOLDS``, and ``beyond`` by the flags or parameters that a caller has given.
+A rule yields everything it finds, however small, and names the threshold that applies. ``needs_attention``
+compares with the setting ``THRESHOLDS``, and ``exceeding_thresholds`` with the values that a caller passes.
 """
 
 import math
@@ -14,15 +14,15 @@ from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads import wait_verdicts
 from django_backwave.monitoring.reads.metrics import Figures
 
-#: The highest value that passes, by the name of a threshold or of one rule. A rule without one is not asked.
+#: The highest value that passes, keyed by a threshold's or a rule's name. A rule without one is skipped.
 type Thresholds = Mapping[str, float]
 
-#: The threshold that lets nothing pass.
+#: A threshold that every concern exceeds.
 ANY = -math.inf
 
 
 class Rule(NamedTuple):
-    """``word`` is the overview's badge, and ``check`` the doctor's name for it, if the doctor asks it."""
+    """A monitoring rule. ``word`` is the overview's badge, and ``check`` the doctor's check id, if any."""
 
     word: str
     threshold: str
@@ -30,7 +30,7 @@ class Rule(NamedTuple):
     find: Callable[[Figures], Iterable[Concern]]
 
 
-#: By the name that the metric ``backwave_needs_attention`` has for each.
+#: Keyed by the rule's label in the metric ``backwave_needs_attention``.
 RULES = {
     "database-locked": Rule("locked", "no_worker", None, findings.write_lock),
     "given-up": Rule("given-up", "max_dead", "dead-letters", findings.given_up),
@@ -67,12 +67,12 @@ RULES = {
     "schedule-disputed": Rule("disputed", "notice", "schedules", findings.disputed_schedules),
 }
 
-#: The rules that the overview, alerts and the metrics ask.
+#: The rules that the overview, alerts and the metrics use.
 WATCHED = [name for name in RULES if name != "many-due"]
 
 
 def thresholds_of(options: Mapping[str, object]) -> dict[str, float]:
-    """Return the thresholds among the parameters of the health check, or the options of a command."""
+    """Extract the thresholds from the health check's parameters or from a command's options."""
     names = ("max_due_age", "max_due", "max_dead", "max_paused", "max_running")
     numbers = {name: options.get(name) for name in names}
     given = {name: value for name, value in numbers.items() if isinstance(value, int | float)}
@@ -89,21 +89,21 @@ def asked(thresholds: Thresholds) -> list[str]:
     return [name for name in RULES if threshold_of(name, thresholds) < math.inf]
 
 
-def found(figures: Figures, rules: Iterable[str]) -> Iterator[Concern]:
-    """Yield all that these rules find. Call it inside ``Figures.read``."""
+def found(metrics: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+    """Yield every concern that these rules find. Call this inside ``Metrics.read``."""
     for name in rules:
-        yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(figures))
+        yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(metrics))
 
 
 def beyond(concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True) -> Iterator[Concern]:
-    """Yield what exceeds its threshold. Without ``excuse``, paused and later jobs count too."""
+    """Yield the concerns above their threshold. With ``excuse=False``, paused and later jobs count too."""
     for each in concerns:
         if each.value > threshold_of(each.rule, thresholds) and not (excuse and each.excused):
             yield each
 
 
 def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
-    """Whether people should hear of it. The thresholds that are ``given`` replace those of the setting."""
+    """Whether a concern should be reported. The thresholds in ``given`` override the setting."""
     name, value = RULES[concern.rule].threshold, concern.value
     if concern.excused:
         return False
@@ -114,6 +114,6 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 
 
-def judge(figures: Figures, rules: Iterable[str]) -> Iterator[Concern]:
-    """Yield what needs attention by these rules, also what only follows from something else."""
-    return filter(needs_attention, found(figures, rules))
+def judge(metrics: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+    """Yield the concerns of these rules that need attention, including consequences of other concerns."""
+    return filter(needs_attention, found(metrics, rules))

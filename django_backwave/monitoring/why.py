@@ -1,4 +1,4 @@
-"""``why()``: asks why a job does not run."""
+"""The public ``why()``, which explains why a job does not run."""
 
 from contextlib import nullcontext, suppress
 from typing import Protocol
@@ -32,7 +32,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
     Each of the answer's ``reasons`` has a ``code``, a ``text`` and a ``remedy``; the first is the main one.
 
     Args:
-        job: A result, a handle, a UUID, or a text that contains exactly one full job id.
+        job: A result, a handle, a UUID, or a string that contains exactly one full job id.
         using: The database alias. Default: the job's shard, or the jobs' database.
 
     Example:
@@ -44,7 +44,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
     given, using = getattr(job, "id", job), using or shards.known(getattr(job, "database", None))
     for alias in [using] if using else placement.searched():
-        # A shard that is away is asked again below, unless another one has the job.
+        # Ignore an unreachable shard here. It is queried again below, unless another shard has the job.
         with suppress(OperationalError) if conf.shards() and not using else nullcontext():
             if isinstance(given, UUID | str) and (of_task := celery_jobs(str(given), using=alias)):
                 return explain(max(of_task), using=alias)
@@ -53,7 +53,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
 
 def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
-    """Return the jobs of the Celery tasks whose ids are in a text. Other projects make no query."""
+    """Return the jobs of the Celery tasks whose ids are in a string. Makes no query without Celery."""
     from django_backwave.store.common.tags import tagged_by_value
 
     if not has_celery():
@@ -69,7 +69,7 @@ async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
 
 def id_of(job: object) -> UUID:
-    """Return the id of a result or handle, or the one id in a pasted text."""
+    """Return the id of a result or handle, or the one id in a pasted string."""
     given = getattr(job, "id", job)
     if not isinstance(given, UUID | str):
         raise TypeError(f"why() takes a job's id, result or handle, got {shown(job)}.")

@@ -1,8 +1,9 @@
-"""The doctor's own checks: reads that tell whether a database keeps what the package promises.
+"""The doctor's checks: read-only queries that verify the package's invariants in a database.
 
-``examine`` has their order and their bounds. They are in ``rows`` (single jobs and their history),
-``limits``, ``steps``, ``orphans``, ``future``, ``workers``, ``server``, ``writers`` and ``schema``.
-``monitoring/doctor.py`` adds what is stuck.
+``run_checks.py`` orders the checks and runs them under a timeout, and ``results.py`` defines their result.
+The checks are in ``rows`` (single jobs and their history), ``limits``, ``steps``, ``orphans``, ``workers``,
+``future_timestamps``, ``server``, ``cluster_writers`` and ``schema``.
+``monitoring/doctor.py`` adds the checks for stuck work.
 """
 
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity

@@ -1,4 +1,4 @@
-"""The check of a cluster's writers: there must be one."""
+"""Checks that only one node of a database cluster accepts writes."""
 
 import time
 from collections.abc import Iterator

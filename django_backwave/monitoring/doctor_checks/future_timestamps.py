@@ -13,7 +13,7 @@ from django_backwave.store.maintenance.clock_rewind import horizon
 
 
 def check_future(rows: list[Row], *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Note the sampled jobs, the limits and the workers that were written in the future."""
+    """Report the sampled jobs, the limits and the workers that have timestamps in the future."""
     limit = horizon(using, now)
     written = Q(enqueued_at__gt=limit) | Q(started_at__gt=limit) | Q(finished_at__gt=limit)
     jobs = Job.objects.using(using).filter(written)

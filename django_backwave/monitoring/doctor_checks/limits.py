@@ -10,10 +10,10 @@ from django_backwave.store.database import clock
 
 
 def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Report the limits under which more jobs run than is allowed now. It looks at the longest lanes."""
+    """Report the limits that have more running jobs than they now allow. Checks only the longest lanes."""
     lanes = reads.waiting(using=using)[: limits.rows]
     found = reads.gates_of_lanes(lanes, clock.read(using, now), using=using)
-    gates = [gate for its in found for gate in its.values() if gate]
+    gates = [gate for lane_gates in found for gate in lane_gates.values() if gate]
     if full := sorted({gate.row.key for gate in gates if gate.held > (gate.numbers.at_once or gate.held)}):
         text = f"{counted(len(full), 'limit')} with more running than is allowed now: {listed(full)}."
         yield Result(check="full-lanes", severity=Severity.NOTE, text=text)

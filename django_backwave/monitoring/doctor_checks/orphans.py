@@ -1,4 +1,4 @@
-"""Checks for rows whose jobs are gone, because a release that doesn't know their table has pruned them."""
+"""Checks for orphaned rows, left when an older release that doesn't know their table prunes their jobs."""
 
 from collections.abc import Iterator
 

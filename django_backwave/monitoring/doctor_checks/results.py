@@ -5,10 +5,10 @@ from enum import StrEnum
 
 
 class Severity(StrEnum):
-    """How bad it is. An error is a broken promise; a warning is something for an operator to look at."""
+    """The severity of a result. An error is a violated invariant; a warning needs an operator's attention."""
 
     OK = "ok"
-    UNAVAILABLE = "not available"  # this database, or this user's rights, cannot answer
+    UNAVAILABLE = "not available"  # the database doesn't support the check, or the user lacks a privilege
     NOTE = "note"  # a risk that may have been chosen on purpose
     WARNING = "warning"
     ERROR = "error"
@@ -16,7 +16,7 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """The answer of one check: ``text`` is one line, ``remedy`` what to do about it, if anything."""
+    """The result of one check. ``text`` is one line, and ``remedy`` optionally says what to do."""
 
     check: str
     severity: Severity
@@ -26,14 +26,14 @@ class Result:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How much the checks look at, and the thresholds from which they report. Durations are seconds."""
+    """How many rows the checks read, and the thresholds at which they report. Durations are in seconds."""
 
-    rows: int = 1000  # of each state
-    timeout: float = 5.0  # of each statement
-    dead: int = 0  # of each queue
-    due_age: float | None = None  # this and the next two: None for the setting THRESHOLDS
+    rows: int = 1000  # sampled jobs per state
+    timeout: float = 5.0  # per statement
+    dead: int = 0  # dead letters per queue
+    due_age: float | None = None  # for this and the next two fields, None means the setting THRESHOLDS
     pause_age: float | None = None
-    running: float | None = None  # without a timeout or progress
+    running: float | None = None  # run time of a job without a timeout or progress
     silent_age: float = 3600.0  # a worker that died longer ago is not reported
     transaction_age: float = 600.0
     history_length: int = 1_000_000  # InnoDB's undo records
@@ -44,7 +44,7 @@ class Limits:
 
 
 class Unavailable(Exception):
-    """Raised by a check that this database cannot answer; the message says why."""
+    """Raised by a check that can't run on this database. The message says why."""
 
     def __init__(self, text: str, remedy: str = "") -> None:
         super().__init__(text)
@@ -52,6 +52,6 @@ class Unavailable(Exception):
 
 
 def counted(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
-    """Return how many: ``1 job``, ``3 jobs``; ``at least 1,000 jobs`` if that is the ``most`` looked at."""
+    """Format a count, as in ``1 job`` or ``3 jobs``. Above ``most`` it gives ``at least 1,000 jobs``."""
     word = one if number == 1 else many or f"{one}s"
     return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"

@@ -1,11 +1,11 @@
-"""Invariants of single jobs: state, lease, and a history that adds up (G3, G4, G5, G6, G8).
+"""Checks the invariants of single jobs: state, lease, and a consistent history (G3, G4, G5, G6, G8).
 
 Add a rule only if no sequence of the store's operations can break it. For example, ``failures`` has no lower
 bound, because a requeue resets it without a trace.
 
-No snapshot is held over the statements, because that would slow the claims down. A job's history is written
-together with a change of its row, so what a first look finds is believed only if the row has not moved on
-when the history has been read.
+The checks hold no snapshot across statements, because that would slow down claims. A job's history is always
+written together with a change of its row. So a suspect row is read again after its history, and is reported
+only if it hasn't changed.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -26,10 +26,10 @@ from django_backwave.monitoring.doctor_checks.results import Limits, Result, Sev
 from django_backwave.store.common import quarantine
 from django_backwave.store.reads import lookups
 
-#: Jobs whose history is read by one statement.
+#: The number of jobs whose history is read per statement.
 SLICE = 500
 
-#: Pairs of queue and priority of which ready jobs are looked at.
+#: The maximum number of (queue, priority) pairs from which ready jobs are sampled.
 MOST_TRACKS = 900
 
 
@@ -57,7 +57,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A summary of a job's attempts. ``last``: the outcome recorded for its current number."""
+    """A summary of a job's attempts. ``last`` is the outcome recorded for the job's current attempt."""
 
     rows: int = 0
     lowest: int = 0
@@ -68,7 +68,7 @@ class History:
 
     @property
     def most_failures(self) -> int:
-        """The most failures that the job can have had. Each attempt that is no longer kept may be one."""
+        """The highest possible number of failures. Each attempt that is no longer stored may have failed."""
         dropped = self.lowest - 1 if self.rows >= KEPT_ATTEMPTS else 0
         return self.failed + dropped
 
@@ -94,8 +94,7 @@ def running_rows(limits: Limits, *, using: str) -> list[Row]:
 def finished_rows(state: JobState, limits: Limits, *, using: str) -> list[Row]:
     """Return the jobs of a terminal state that have no finish time, and then those that ended last."""
     jobs = Job.objects.using(using).filter(state=state.value)
-    # The ORDER BY forces the index. Ready jobs have no finish time either, and would mislead the
-    # planner.
+    # The ORDER BY forces the index. Ready jobs have no finish time either, and would mislead the planner.
     undated = _read(jobs.filter(finished_at=None).order_by(by_instant("finished_at"))[: limits.rows])
     dated = jobs.filter(finished_at__isnull=False).order_by(by_instant("finished_at", descending=True))
     return undated + _read(dated[: limits.rows - len(undated)])
@@ -106,7 +105,7 @@ def _read(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[Row]:
 
 
 def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report jobs that have not ended, and that no worker can read."""
+    """Report unfinished jobs whose rows no worker can read."""
     found = quarantine.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
         number = counted(len(found), "job", most=limits.rows)
@@ -120,10 +119,7 @@ def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
         )
 
 
-# Leases.
-
-
-# Rows by themselves.
+# Rules that need only the job's row. Each is a check id, a description, a remedy and a test for a violation.
 
 _RULES: tuple[tuple[str, str, str, Callable[[Row], bool]], ...] = (
     (
@@ -160,12 +156,12 @@ ROW_CHECKS = tuple(check for check, *_ in _RULES)
 
 
 def check_rows(rows: list[Row]) -> Iterator[Result]:
-    """Hold each row against the rules that need nothing else."""
+    """Check each row against the rules that need no history."""
     for check, what, remedy, broken in _RULES:
         yield from _told(check, what, remedy, [row for row in rows if broken(row)])
 
 
-# Rows and their history.
+# Rules that compare the job's row with its attempts.
 
 _HISTORY_RULES: tuple[tuple[str, str, str, Callable[[Row, History], bool]], ...] = (
     (
@@ -206,13 +202,13 @@ def _contradicts(state: JobState, history: History) -> bool:
 
 
 def check_history(rows: list[Row], *, using: str) -> Iterator[Result]:
-    """Hold each row against its attempts."""
+    """Check that each row is consistent with its attempts."""
     broken: dict[str, list[Row]] = {check: [] for check, *_ in _HISTORY_RULES}
-    for slice_ in batched(rows, SLICE):
-        suspects = _suspects(slice_, using)
-        still = _unmoved({row for found in suspects.values() for row in found}, using)
+    for batch in batched(rows, SLICE):
+        suspects = _suspects(batch, using)
+        unchanged = _unmoved({row for found in suspects.values() for row in found}, using)
         for check, found in suspects.items():
-            broken[check] += [row for row in found if row.pk in still]
+            broken[check] += [row for row in found if row.pk in unchanged]
     for check, what, remedy, _ in _HISTORY_RULES:
         yield from _told(check, what, remedy, broken[check])
 

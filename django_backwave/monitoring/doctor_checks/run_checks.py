@@ -24,26 +24,30 @@ from django_backwave.monitoring.doctor_checks.results import Limits, Result, Sev
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
 
-#: SQLite has no timeout for statements, so this many steps of its virtual machine count as one second.
+#: SQLite has no statement timeout, so this many steps of its virtual machine count as one second.
 STEPS = 20_000_000
 
 
 class Group(NamedTuple):
-    """Checks that are made together, and their ids."""
+    """The ids of checks that run together, and the function that runs them."""
 
     checks: tuple[str, ...]
     run: Callable[[], Iterator[Result]]
 
 
 def groups(
-    known: Collection[str] | None, judged: Iterable[Group], limits: Limits, using: str, now: datetime | None
+    known: Collection[str] | None,
+    rule_groups: Iterable[Group],
+    limits: Limits,
+    using: str,
+    now: datetime | None,
 ) -> Iterator[Group]:
-    """Yield all checks in their order, with the ``judged`` ones between those of rows and of the server.
+    """Yield all check groups in order. ``rule_groups`` come between the row checks and the server checks.
 
-    Rows are sampled, ``limits.rows`` of each state, so the cost does not grow with the history.
+    Only ``limits.rows`` jobs per state are sampled, so the cost doesn't grow with the history.
     """
 
-    # Read once, by the first check that needs it.
+    # Each sample is read once, by the first check that needs it.
     @cache
     def ready() -> list[rows.Row]:
         return rows.ready_rows(limits, using=using)
@@ -57,14 +61,14 @@ def groups(
         finished = [rows.finished_rows(state, limits, using=using) for state in sorted(TERMINAL)]
         return running() + ready() + [row for each in finished for row in each]
 
-    # First, because a lock may be the cause of all that the others find.
+    # First, because a lock may be the cause of everything that the other checks find.
     yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using, now=now))
     yield Group(("migrations",), partial(schema.check_migrations, using=using))
     yield Group(("schema",), partial(schema.check_schema, using=using))
     yield Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
     yield Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
-    yield from judged
+    yield from rule_groups
     yield Group(("orphaned-events", "orphaned-logs"), partial(orphans.check_orphans, limits, using=using))
     yield Group(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
     yield Group(
@@ -127,9 +131,9 @@ def _failed(check: str, error: DatabaseError) -> Result:
 
 @contextmanager
 def _bounded(using: str, seconds: float) -> Iterator[None]:
-    """Give each statement a timeout, and refuse to write where the database can.
+    """Give each statement a timeout, and make the transaction read-only on PostgreSQL.
 
-    Inside a transaction of the caller's, this sets nothing, and the caller's own timeouts apply.
+    Inside the caller's transaction this sets nothing, and the caller's own timeouts apply.
     """
     connection: Any = connections[using]
     connection.ensure_connection()
@@ -148,7 +152,7 @@ def _bounded(using: str, seconds: float) -> Iterator[None]:
 
 @contextmanager
 def _bounded_sqlite(connection: Any, seconds: float) -> Iterator[None]:
-    # No transaction: it would take the one write lock, if it is set up as we advise.
+    # Open no transaction: with the recommended SQLite settings, that would take the only write lock.
     connection.connection.set_progress_handler(lambda: 1, max(1, round(seconds * STEPS)))
     try:
         yield

@@ -16,12 +16,15 @@ from django_backwave.store.database.open_transactions import needs_commit
 
 _READ_ALL_STATS = "The check needs the role pg_read_all_stats."
 
-#: Seconds that autovacuum may take to come by, and the most dead rows that a job usually leaves.
-_VACUUMED_WITHIN, _DEAD_PER_JOB = 300.0, 4
+#: Seconds that may pass before autovacuum processes the table.
+_VACUUMED_WITHIN = 300.0
+
+#: The number of dead rows that one job usually leaves at most.
+_DEAD_PER_JOB = 4
 
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
-# Prepared transactions have no session. Other users' sessions hide their times from a user without rights.
+# Prepared transactions have no session. An unprivileged user can't see the times of other users' sessions.
 _TRANSACTIONS = """
     SELECT extract(epoch FROM clock_timestamp() - min(began))::float8, count(*) FILTER (WHERE hidden)
       FROM (SELECT xact_start AS began, xact_start IS NULL AND state IS NULL AS hidden
@@ -32,7 +35,7 @@ _TRANSACTIONS = """
             SELECT prepared, false FROM pg_prepared_xacts WHERE database = current_database()) open
 """
 
-# The times are of the server's own zone, whatever this session's is.
+# ``trx_started`` is in the server's time zone, regardless of this session's time zone.
 _INNODB_TRANSACTIONS = """
     SELECT max(timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')))
       FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> connection_id()
@@ -40,7 +43,7 @@ _INNODB_TRANSACTIONS = """
 _INNODB_HISTORY = "SELECT count FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
 _MARIADB_HISTORY = "SHOW GLOBAL STATUS LIKE 'Innodb_history_list_length'"
 
-# Backups and logical subscribers stream too, and are never promoted. A user without rights sees no state.
+# Backups and logical subscribers stream too, but are never promoted. An unprivileged user sees no state.
 _STANDBYS = """
     SELECT count(*) FILTER (WHERE sync_state IN ('async', 'potential') AND state <> 'backup'),
            count(*) FILTER (WHERE sync_state IS NULL)
@@ -75,7 +78,7 @@ def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
 
 
 def _are_fresh(dead: int, using: str) -> bool:
-    """Whether the jobs that have just succeeded account for the dead rows, as after a batch."""
+    """Whether recently succeeded jobs account for the dead rows, as they do after a large batch."""
     since, needed = clock.after(clock.read(using), -_VACUUMED_WITHIN), dead // _DEAD_PER_JOB
     lately = Job.objects.using(using).filter(state=JobState.SUCCEEDED.value, finished_at__gt=since)
     return lately[needed:].exists()
@@ -97,7 +100,7 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
 
 
 def check_transactions(limits: Limits, *, using: str, now: datetime | None = None) -> Iterator[Result]:
-    """Report a transaction that is open for so long that dead rows gather behind it."""
+    """Report a transaction that has been open for so long that dead rows accumulate."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
         yield from _write_lock(limits.timeout, using, now)
@@ -119,9 +122,9 @@ def _write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[Re
     if needs_commit(connections[using]):
         raise Unavailable("SQLite's write lock cannot be tried inside a transaction")
     if write_lock_lasts(seconds, using=using):
-        said = why.write_lock(seconds, now, using=using)
-        severity = Severity.WARNING if said.act else Severity.NOTE
-        yield Result(check="open-transactions", severity=severity, text=said.text, remedy=said.remedy)
+        lock = why.write_lock(seconds, now, using=using)
+        severity = Severity.WARNING if lock.act else Severity.NOTE
+        yield Result(check="open-transactions", severity=severity, text=lock.text, remedy=lock.remedy)
 
 
 def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
@@ -140,7 +143,7 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report a NOTIFY queue that fills up. Asking for its size also frees what all listeners have read."""
+    """Report a NOTIFY queue that is filling up. Querying its size also frees what all listeners have read."""
     if connections[using].vendor != "postgresql" or not notify.enabled():
         return
     share = notify.queue_usage(using)

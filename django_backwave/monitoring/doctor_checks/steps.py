@@ -17,14 +17,14 @@ MORE = 100
 
 
 def check_words(declared: Mapping[str, Collection[str]], limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report the unfinished jobs that have recorded a word which their handler here doesn't declare."""
+    """Report the unfinished jobs that have recorded a step which their handler no longer declares."""
     found, most, is_cut = defaultdict[str, set[UUID]](set), limits.rows * MORE, False
     for state in sorted(UNFINISHED):
         begun = Job.objects.using(using).filter(state=state, attempt__gt=0)
         names = dict(begun.values_list("pk", "name")[:most])
         is_cut |= len(names) == most
-        for some in batched((pk for pk, name in names.items() if name in declared), 500):
-            marks = steps.of(some, using)
+        for batch in batched((pk for pk, name in names.items() if name in declared), 500):
+            marks = steps.of(batch, using)
             for job_id, name in marks.values_list("job_id", "name"):
                 if (word := word_of(name.removeprefix(PREFIX))) not in declared[names[job_id]]:
                     found[f"{word!r} of {names[job_id]}"].add(job_id)

@@ -1,4 +1,4 @@
-"""Checks for job names that nobody defines, and for workers that fell silent."""
+"""Checks for undefined job names, for workers that stopped reporting, and for workers behind a pooler."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -12,7 +12,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.lookups import SILENCE
 
-#: Silent workers that are looked at.
+#: The maximum number of silent workers that are counted.
 MOST = 100
 
 
@@ -37,7 +37,7 @@ def check_names(
 
 
 def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Report workers that lately fell silent and have not ended cleanly."""
+    """Report workers that recently stopped reporting without a clean exit."""
     at = clock.read(using, now)
     lately = (clock.after(at, -limits.silent_age), clock.after(at, -SILENCE))
     rows = Worker.objects.using(using).filter(seen_at__range=lately).order_by("-seen_at")

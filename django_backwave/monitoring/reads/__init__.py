@@ -1,4 +1,4 @@
-"""The reads that only people need. They write nothing, keep no lock, and are bounded.
+"""The queries that only monitoring needs. They write nothing, keep no lock, and are bounded.
 
 Start at ``metrics.py`` for the numbers of a database, and at ``why.py`` for one job.
 """

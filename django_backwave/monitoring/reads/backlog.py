@@ -1,4 +1,4 @@
-"""Reads what waits in queues, at a cost that does not grow with the number of jobs."""
+"""Reads the backlog of queues, at a cost that doesn't grow with the number of jobs."""
 
 import math
 from collections import Counter, defaultdict
@@ -22,14 +22,15 @@ from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.queues import MOST, Number
 
-#: The most statements with which ``names`` samples the queues.
+#: The maximum number of statements that ``sample_names`` runs.
 MOST_SAMPLES = 50
 
 
 class Backlog(NamedTuple):
-    """A queue's waiting jobs: ready ones, those in lanes, and those that come ``after`` others.
+    """The counts of a queue's waiting jobs.
 
-    ``soon`` are those of the later ones that come due within an hour. ``held`` are those of ``after``
+    Ready jobs are either ``due`` or ``later``, and ``soon`` are the later ones that are due within an hour.
+    ``limited`` jobs wait in a lane. ``after`` jobs wait for other jobs, and ``held`` are those among them
     that wait for a failed job.
     """
 
@@ -42,18 +43,18 @@ class Backlog(NamedTuple):
 
 
 class Counts(NamedTuple):
-    """Jobs by queue. ``more``: counting ended at its bound, so any queue may have more."""
+    """Job counts per queue. ``more`` means that counting stopped at its bound, so any queue may have more."""
 
     by_queue: Counter[str]
     more: bool = False
 
     def of(self, queue: str) -> Number:
-        """Return the number of one queue."""
+        """Return the count for one queue."""
         return Number(value=self.by_queue[queue], more=self.more)
 
 
 def by_queue(jobs: Readable[Job], most: int) -> Counts:
-    """Count the first jobs by queue, in the database."""
+    """Count the first ``most`` jobs per queue, with a GROUP BY in the database."""
     counts = Counter[str](dict(_grouped(jobs, ["queue"], most + 1)))
     return Counts(counts, counts.total() > most)
 
@@ -70,7 +71,7 @@ def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
 
 
 def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
-    """Return all queues with ready jobs: the seconds since the first came due, and their priorities."""
+    """Map each queue with ready jobs to the seconds since its first job came due, and to its priorities."""
     if not is_postgres(using):
         return trusting_first(partial(_grouped_heads, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
@@ -119,12 +120,12 @@ def counted(
 
 
 def names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
-    """Yield queue and name of so many first jobs of each queue. ``jobs`` are in the order of their index."""
+    """Yield (queue, name) for the first ``size`` jobs of each queue. ``jobs`` must be in index order."""
     rest = jobs
     for _ in range(MOST_SAMPLES):
         rows = _grouped(rest, ["queue", "name"], size)
         yield from ((queue, name) for queue, name, _ in rows)
         if sum(count for *_, count in rows) < size:
             return
-        last = rows[-1][0]  # a queue that got only a part of this sample gets the next one
+        last = rows[-1][0]  # a queue that got only part of this sample is read again in the next one
         rest = jobs.filter(queue__gt=last) if rows[0][0] == last else jobs.filter(queue__gte=last)

@@ -1,4 +1,4 @@
-"""Tells discarded jobs from other cancelled ones, without reading their causes, which may be secret."""
+"""Distinguishes discarded jobs from other cancelled ones, without reading causes, which may be secret."""
 
 from collections.abc import Collection
 from itertools import batched
@@ -10,6 +10,6 @@ from django_backwave.store.latches.queries import BATCH
 
 
 def among(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
-    """Return those of the jobs that are discarded."""
+    """Return the ids among ``job_ids`` whose jobs are discarded."""
     jobs = Job.objects.using(using).filter(DISCARDED).values_list("pk", flat=True)
     return {pk for batch in batched(job_ids, BATCH) for pk in jobs.filter(pk__in=batch)}

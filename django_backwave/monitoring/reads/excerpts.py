@@ -1,4 +1,4 @@
-"""Reads the beginnings of arguments and error messages for a page of jobs: the whole texts may be huge."""
+"""Reads the beginning of the arguments and error messages for a page of jobs. Full values may be huge."""
 
 from collections.abc import Sequence
 from uuid import UUID
@@ -9,8 +9,9 @@ from django.db.models.functions import Substr
 from django_backwave.models import Job
 from django_backwave.store.reads.failures import last_attempts
 
-#: The characters that are read of a payload, and of a message.
-PAYLOAD, MESSAGE = 4_000, 300
+#: The number of characters that are read of a payload and of an error message.
+PAYLOAD = 4_000
+MESSAGE = 300
 
 
 def payloads(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:

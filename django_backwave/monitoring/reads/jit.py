@@ -1,4 +1,4 @@
-"""Keeps PostgreSQL from compiling a bounded read, which can take twenty times as long as the read itself."""
+"""Turns off PostgreSQL's JIT for a bounded read. Compiling can take twenty times as long as the read."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

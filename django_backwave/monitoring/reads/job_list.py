@@ -14,13 +14,16 @@ from django_backwave.store.common.tags import tagged
 from django_backwave.store.reads.failures import error_path
 from django_backwave.store.reads.queues import Number
 
-#: The most jobs that are counted of a state, and the most that are searched for a user who may see only some.
-MOST_COUNTED, MOST_SEEN = 1_000, 5_000
+#: The maximum number of jobs that are counted per state.
+MOST_COUNTED = 1_000
 
-#: More pairs of queue and priority than this are not read one by one.
+#: The maximum number of jobs that are scanned for a user who may see only some jobs.
+MOST_SEEN = 5_000
+
+#: Up to this many (queue, priority) pairs are read separately. With more, all are read as one range.
 MOST_TRACKS = 60
 
-#: The newest rows in which errors and tags are looked up.
+#: The number of newest rows that are searched for errors and tags.
 RECENT = 1_000
 
 
@@ -28,12 +31,12 @@ def of_lane(lane: str) -> Q:
     """Return the condition that a job is in a lane, ``limit/tenant``, or in any lane of a ``limit``."""
     if "/" in lane:
         return Q(lane=lane)
-    # "0" follows "/". Unlike LIKE, a range uses the index and minds the case on every database.
+    # "0" is the character after "/". Unlike LIKE, a range uses the index and is case-sensitive everywhere.
     return Q(lane__gte=lane_of(lane), lane__lt=f"{lane}0")
 
 
 def first_waiting(where: Q, *, most: int, using: str) -> list[UUID]:
-    """Return the first waiting jobs in their index that meet a condition on queue and lane."""
+    """Return the ids of the first waiting jobs, in index order, that meet a condition on queue and lane."""
     jobs = waiting_jobs(using).filter(where)
     return list(jobs.order_by("queue").values_list("pk", flat=True)[:most])
 
@@ -60,7 +63,7 @@ def _by_index(state: JobState, using: str) -> QuerySet[Job]:
 
 
 def recent_errors(visible: QuerySet[Job]) -> set[str]:
-    """Return the dotted error classes of the visible ones among the newest dead letters and attempts."""
+    """Return the dotted error classes of the visible jobs among the newest dead letters and attempts."""
     dead: Any = _by_index(JobState.DEAD_LETTERED, visible.db)
     attempts = Attempt.objects.using(visible.db).order_by("-pk")
     ids = {*dead.values_list("pk", flat=True)[:RECENT]}

@@ -1,6 +1,6 @@
-"""Reads the replacements that are due, and wait for an older job of their key.
+"""Reads the due replacements that wait for an older job of their key.
 
-The reads start from the older jobs, because millions of other children may wait in the same index.
+The queries start from the older jobs, because millions of other children may wait in the same index.
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,7 +31,7 @@ class KeyWait(NamedTuple):
     age: float
 
     def reason(self) -> Reason:
-        """Return the sentence for this wait. It leaves out the key, which is made of arguments."""
+        """Return the reason for this wait. It omits the key, because keys contain argument values."""
         return reason("behind-key", name=self.name, job=str(self.older_id), seconds=self.age)
 
 
@@ -53,7 +53,7 @@ def of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
 
 
 def _order_marks(using: str) -> QuerySet[Latch]:
-    """Return the latches that mark a pair as two generations of a key: see ``store/latches/generation_order.py``."""
+    """Return the latches that order two generations of a key. See ``store/latches/generation_order.py``."""
     return Latch.objects.using(using).filter(ended_as=BY_HAND, if_failed=ORDER)
 
 
@@ -74,7 +74,7 @@ def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
     for job_id, older_id, older_start in pairs:
         if job := jobs.get(job_id):
             since = to_utc(job.due_at)
-            # Each further "replace" sets due_at anew, so a busy key would never seem to have waited.
+            # Each further "replace" resets due_at, so a busy key would never seem to have waited.
             if job_id in undelayed and older_start is not None:
                 since = min(since, max(to_utc(job.enqueued_at), to_utc(older_start)))
             waits.append(KeyWait(job_id, job.queue, job.name, older_id, seconds_between(since, at)))
@@ -82,7 +82,7 @@ def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
 
 
 def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
-    # The conditions are not in the query, where they could lead a planner to the index of all waiting jobs.
+    # Filter in Python: in the query, these conditions could make the planner scan all waiting jobs.
     jobs = queries.jobs(job_ids, using).only("queue", "name", "key", "enqueued_at", "due_at", "expires_at")
     return {
         job.pk: job

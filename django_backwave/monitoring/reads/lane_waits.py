@@ -1,4 +1,4 @@
-"""Reads how long the first jobs of lanes have waited, and for what. The cost does not grow with the jobs."""
+"""Reads how long and why the first job of each lane has waited. The cost doesn't grow with the jobs."""
 
 import math
 from collections import Counter
@@ -26,24 +26,25 @@ from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
 from django_backwave.store.reads import lookups
 
-#: The most statements that list the lanes of one limit, and of one queue.
-PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50
+#: The maximum number of statements that list the lanes of one limit, and of one queue.
+PAGES_OF_A_LIMIT = 10
+PAGES_OF_A_QUEUE = 50
 
-#: The jobs of a lane that are looked through for one whose name is not paused.
+#: The number of a lane's jobs that are searched for one whose name isn't paused.
 BEHIND_PAUSED = 200
 
-#: If not all lanes are listed, the lanes of this many of the longest running jobs are added.
+#: If there are too many lanes to list, the lanes of this many longest-running jobs are added to the sample.
 HOLDERS = 20
 
-#: Seconds for which a spent pace or a taken place still explains a wait.
+#: Seconds for which an exhausted rate or a recently taken place still explains a wait.
 LATELY = 60.0
 
-#: A gate that opens within so many seconds, or has just opened, says little about a long wait.
+#: A gate that opens within this many seconds, or opened this recently, says little about a long wait.
 SOON = 2.0
 
 
 class Cause(StrEnum):
-    """What a lane's first job waits for. More workers help only with the last."""
+    """What a lane's first job waits for. Adding workers helps only with ``WORKERS``."""
 
     STOPPED = "stopped"
     CLOSED = "closed"
@@ -56,7 +57,7 @@ class Cause(StrEnum):
 class Wait:
     """The longest wait, in seconds, for one queue, limit and cause. ``gate`` may name a tenant.
 
-    Full gates that stand still have a wait of their own, or a busy tenant would hide one whose job hangs.
+    Full gates whose jobs are stalled get a separate wait. Otherwise a busy tenant would hide a hung one.
     """
 
     queue: str
@@ -69,7 +70,7 @@ class Wait:
     stands_still: bool = False
 
     def behind(self) -> Reason:
-        """Return the sentence for a wait behind a full limit."""
+        """Return the reason that describes this wait behind a full limit."""
         return reason("limit-full/behind", queue=self.queue, limit=self.gate, seconds=self.age)
 
 
@@ -84,7 +85,7 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
     ]
     if held := [(queue, head) for queue, head in heads if head.name in paused.names]:
         by_job = limits.limits_of_jobs(using=using)
-        shared = {limit for name, its in by_job.items() if name not in paused.names for limit in its}
+        shared = {limit for name, used in by_job.items() if name not in paused.names for limit in used}
         heads = [(queue, head) for queue, head in heads if head.name not in paused.names]
         for queue, head in held:
             if limit_of(head.lane) in shared:
@@ -93,7 +94,7 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
 
 
 def _behind(queue: str, head: Head, paused: Pauses, at: datetime, using: str) -> list[Head]:
-    """Return the first job of a lane whose name is not paused, if it is among the first ``BEHIND_PAUSED``."""
+    """Return the lane's first job whose name isn't paused, if it is due and near the front of the lane."""
     jobs = in_lane(queue, head.lane, using)
     first = jobs.values_list("pk", "name", "due_at")
     found = (each for each in first[:BEHIND_PAUSED] if each[1] not in paused.names)
@@ -113,12 +114,12 @@ def _longest(heads: list[tuple[str, Head]], at: datetime, using: str) -> list[Wa
     if not heads:
         return []
     gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
-    rooms = _rooms(gate for its in gates.values() for gate in its.values() if gate)
+    rooms = _rooms(gate for by_limit in gates.values() for gate in by_limit.values() if gate)
     free_slots = _free_slots({queue for queue, _ in heads}, at, using)
     longest, movement = dict[tuple[str, str, Cause, bool], Wait](), Movement(at, using)
     for queue, head in sorted(heads, key=lambda each: each[1].due_at):
-        its = [gate for gate in gates[head.lane, head.name].values() if gate]
-        cause, gate = next(_causes(its, rooms, free_slots.get(queue)), (Cause.WORKERS, None))
+        job_gates = [gate for gate in gates[head.lane, head.name].values() if gate]
+        cause, gate = next(_causes(job_gates, rooms, free_slots.get(queue)), (Cause.WORKERS, None))
         name = gate.name if gate else head.lane.removesuffix("/")
         age = seconds_between(head.due_at, at)
         wait = Wait(
@@ -136,7 +137,7 @@ def _longest(heads: list[tuple[str, Head]], at: datetime, using: str) -> list[Wa
 
 
 def with_lanes(ages: dict[str, float], found: Iterable[Wait]) -> dict[str, float]:
-    """Return the queues' oldest due ages with the waits that only lack a worker."""
+    """Return each queue's oldest due age, including the lane waits that only lack a worker."""
     ages = dict(ages)
     for wait in found:
         if wait.cause is Cause.WORKERS:
@@ -149,7 +150,8 @@ def _some_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> lis
 
     If there are too many, return the last ones, the stopped ones, and those of long-running jobs.
     """
-    found, below, pages, is_all = list[str](), None, Counter[str](), True
+    found: list[str] = []
+    below, pages, is_all = None, Counter[str](), True
     for _ in range(PAGES_OF_A_QUEUE):
         lanes, more = engine(using).list_lanes(queue, below, PAGE, using=using)
         found += lanes
@@ -173,7 +175,7 @@ def _stopped_lanes(using: str) -> list[str]:
 
 
 def _rooms(gates: Iterable[Gate]) -> Counter[str]:
-    """Return the free places of each limit, over those of its tenants that have jobs."""
+    """Return the free places per limit, summed over the tenants that have jobs."""
     rooms = Counter[str]()
     for gate in {gate.row.key: gate for gate in gates}.values():
         rooms[limit_of(gate.row.key)] += max(0, (gate.numbers.at_once or 0) - gate.held)
@@ -192,13 +194,13 @@ def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
 
 
 def _causes(gates: list[Gate], rooms: Counter[str], free_slots: int | None) -> Iterator[tuple[Cause, Gate]]:
-    """Yield the limits' reasons for a wait, the strongest first. ``free_slots``: None without workers."""
+    """Yield the possible causes of a wait, the strongest first. ``free_slots`` is None without workers."""
     yield from ((Cause.STOPPED, gate) for gate in gates if gate.numbers.at_once == 0)
     yield from ((Cause.CLOSED, gate) for gate in gates if gate.closed_for > 0)
     yield from ((Cause.PACE, gate) for gate in gates if gate.opens_in > SOON)
     if free_slots is not None:  # without workers, nobody would sweep a dead holder or use its place
         yield from ((Cause.FULL, gate) for gate in gates if gate.held >= (gate.numbers.at_once or math.inf))
-    # A busy gate is open for a moment between two starts. It is to blame if workers have slots to spare.
+    # A busy gate is briefly open between two starts. It still counts as the cause if workers have free slots.
     if free_slots:
         yield from ((Cause.CLOSED, gate) for gate in gates if gate.closed_for > -SOON)
         yield from ((Cause.PACE, gate) for gate in gates if _was_out_of_starts(gate))
@@ -207,7 +209,7 @@ def _causes(gates: list[Gate], rooms: Counter[str], free_slots: int | None) -> I
 
 
 def _was_out_of_starts(gate: Gate) -> bool:
-    """Whether the last start used up the gate's pace, and no further start was allowed until lately."""
+    """Whether the last start exhausted the gate's rate, and no further start was allowed until recently."""
     rate, idle = gate.numbers.rate, seconds_between(gate.row.spent_at, gate.at)
     return bool(rate) and gate.row.spent > gate.numbers.burst - 1 + max(0.0, idle - LATELY) * rate
 

@@ -1,4 +1,4 @@
-"""Reads who holds places and who waits, for the admin, the status command, the doctor and ``why``."""
+"""Reads which jobs hold places under limits and which wait, for the admin, the commands and ``why``."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -20,16 +20,16 @@ from django_backwave.store.database import clock
 from django_backwave.store.engines import engine
 from django_backwave.store.portable.lanes import read_gates
 
-#: The most jobs that are counted ahead of a job in its lane.
+#: The maximum number of jobs that are counted ahead of a job in its lane.
 MOST_AHEAD = 1000
 
-#: The gate under each limit of a job, by the limit's name; None if no worker has declared it.
+#: A job's gates by limit name. The value is None if no worker has declared the limit.
 type Gates = dict[str, Gate | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneStatus:
-    """A lane of one queue, with the numbers of the ``limit`` that holds it up, or else of its first."""
+    """A lane of one queue, with the numbers of the ``limit`` that blocks it, or else of its first limit."""
 
     lane: str
     queue: str
@@ -43,12 +43,12 @@ class LaneStatus:
 
 
 def rules(*, using: str) -> QuerySet[Limit]:
-    """Return the limits' own rows."""
+    """Return the rows of the limits themselves, without the rows of their tenants."""
     return Limit.objects.using(using).readable().exclude(pk__contains="/").order_by("pk")
 
 
 def waiting(*, using: str) -> list[tuple[str, str, int]]:
-    """Return lane, queue and number of waiting jobs, the longest first. It reads the index of lanes once."""
+    """Return (lane, queue, waiting jobs) for each lane, the longest first. Scans the index of lanes once."""
     jobs = waiting_jobs(using).filter(lane__gt="").only("queue", "lane").readable()
     rows = jobs.order_by().values_list("queue", "lane").annotate(count=Count("*"))
     return sorted(((lane, queue, count) for queue, lane, count in rows), key=lambda row: (-row[2], row))
@@ -63,7 +63,7 @@ def gates(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate
 
 
 def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
-    """Return the limits of each job name, as the workers that started last have declared them."""
+    """Return the limits of each job name, as declared by the most recently started workers."""
     found = defaultdict[str, list[str]](list)
     for row in Limit.objects.using(using).filter(jobs__isnull=False).only("jobs").readable().order_by("pk"):
         for name in row.job_names:
@@ -84,14 +84,14 @@ def gates_of_jobs(
 
 
 def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using: str) -> list[Gates]:
-    """Return the gates of the first job of each lane that ``waiting`` has returned."""
+    """Return the gates of the first job of each lane. ``lanes`` come from ``waiting_lanes``."""
     by_queue = defaultdict[str, list[str]](list)
     for lane, queue, _ in lanes:
         by_queue[queue].append(lane)
     names = {
         (head.lane, queue): head.name
-        for queue, its in by_queue.items()
-        for head in heads(queue, its, at, using=using)
+        for queue, queue_lanes in by_queue.items()
+        for head in heads(queue, queue_lanes, at, using=using)
     }
     jobs = [(lane, names.get((lane, queue), "")) for lane, queue, _ in lanes]
     found = gates_of_jobs(jobs, at, using=using) if jobs else {}
@@ -99,9 +99,9 @@ def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using
 
 
 def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
-    """Return the lanes of ``waiting``, grouped by each limit that their jobs must pass.
+    """Return the result of ``waiting_lanes``, grouped by each limit that the jobs must pass.
 
-    The first job of a limit's longest lane speaks for all its lanes in that queue.
+    The first job of a limit's longest lane represents all lanes of that limit in the same queue.
     """
     lanes, found = waiting(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
     longest = {(limit_of(lane), queue): (lane, queue, count) for lane, queue, count in reversed(lanes)}
@@ -116,23 +116,23 @@ def heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list
     """Return the next job of each lane that has one."""
     try:
         return engine(using).read_heads(queue, lanes, {}, using=using, now=at) if lanes else []
-    except Exception as error:  # raw SQL, in which skipping() has no say
+    except Exception as error:  # this is raw SQL, so unreadable rows aren't skipped automatically
         if not is_unreadable(error):
             raise
         return []
 
 
 def tightest(gates: Iterable[Gate | None]) -> Gate | None:
-    """Return the first gate that is shut, or else the first."""
+    """Return the first gate that has no room for a job, or else the first gate."""
     return min(filter(None, gates), key=lambda gate: gate.room(1), default=None)
 
 
 def statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
-    """Add their gates to lanes that ``waiting`` has returned."""
+    """Return the status of each lane, with its gate's numbers. ``lanes`` come from ``waiting_lanes``."""
     result = []
-    for (lane, queue, count), its in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
+    for (lane, queue, count), lane_gates in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
         values: dict[str, Any] = {}
-        if gate := tightest(its.values()):
+        if gate := tightest(lane_gates.values()):
             values = gate.numbers._asdict() | {"limit": limit_of(gate.row.key)}
             values["running"] = None if gate.numbers.at_once is None else gate.held
             values["closed_until"] = gate.row.closed_until if gate.closed_for > 0 else None
@@ -147,7 +147,7 @@ def held(*, using: str) -> QuerySet[Place]:
 
 
 def why_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
-    """Say why nothing starts through a gate, whoever holds its places."""
+    """Yield the reason why a gate lets no job start, regardless of who holds its places."""
     if gate is None:
         yield reason("limit-unknown", limit=limit)
     elif gate.numbers.at_once == 0:
@@ -159,7 +159,7 @@ def why_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
 
 
 def why_in_lane(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
-    """Say which limits hold a job up, and how many jobs of its lane come first."""
+    """Yield the reasons that name the limits blocking a job, and the number of jobs ahead in its lane."""
     lane = job.lane or ""
     for limit, gate in gates_of_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
         yield from why_shut(limit, gate)

@@ -1,4 +1,4 @@
-"""Finds another transaction's lasting lock on a job's row or on all of SQLite. Call it in ``time_limit``."""
+"""Detects a long-held lock on a job's row, or on a whole SQLite database. Callers must set a timeout."""
 
 from typing import NamedTuple
 from uuid import UUID
@@ -17,12 +17,12 @@ from django_backwave.store.database.locking import (
 )
 from django_backwave.store.database.open_transactions import needs_commit
 
-#: A lock that is younger than this many seconds is a worker at its usual work.
+#: A lock held for fewer seconds than this is assumed to be a worker's normal activity.
 BRIEF = 1.0
 
 
 class Holder(NamedTuple):
-    """The transaction that holds a lock, as far as the database names it."""
+    """The transaction that holds a lock. A field is None if the database doesn't reveal it."""
 
     pid: int | None = None
     application: str | None = None
@@ -30,7 +30,7 @@ class Holder(NamedTuple):
 
 
 def lock_holder(job_id: UUID, *, using: str) -> Holder | None:
-    """Return who keeps workers from locking a job's row, or None."""
+    """Return the transaction that keeps workers from locking a job's row, or None."""
     if is_postgres(using):
         return _postgres(job_id, using)
     # MySQL would keep the trial lock until the caller's transaction ends, and so block the job itself.
@@ -39,7 +39,7 @@ def lock_holder(job_id: UUID, *, using: str) -> Holder | None:
     return None
 
 
-#: Of the other transactions that lock job rows: the one that the row names, or else the oldest.
+#: Among other transactions that lock job rows, selects the one in the row's ``xmax``, or else the oldest.
 _SUSPECT = f"""
     WITH held AS (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())
     SELECT EXISTS (SELECT FROM held own WHERE own.pid = held.pid AND own.transactionid = j.xmax),
@@ -59,7 +59,7 @@ def _postgres(job_id: UUID, using: str) -> Holder | None:
         named, pid, application, seconds = cursor.fetchone() or (False, None, None, 0.0)
     if seconds is not None and seconds < BRIEF:
         return None
-    # Only a trial tells: a foreign key's lock stops no claim, and a savepoint hides who holds a lock.
+    # Try the lock to be sure: a foreign key's lock stops no claim, and a savepoint hides the lock's holder.
     if skip_locked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
         return None
     return Holder(pid, application, seconds) if named else Holder()
@@ -72,15 +72,15 @@ def _mysql(job_id: UUID, using: str) -> Holder | None:
     except OperationalError as error:
         if lock_timed_out(error) or took_too_long(error):
             return Holder()
-        if in_doubt(error):  # otherwise this user or server may only read
+        if in_doubt(error):  # any other error means that this user or server is read-only
             raise
     return None
 
 
 def write_lock_lasts(seconds: float, *, using: str) -> bool:
-    """Whether one transaction keeps SQLite's write lock for so long; False on other databases.
+    """Whether one transaction holds SQLite's write lock for ``seconds``. False on other databases.
 
-    Only a trial tells. If that gets the lock, it gives it back at once.
+    The only way to find out is to try to take the lock. If that succeeds, the lock is released immediately.
     """
     connection = connections[using]
     if connection.vendor != "sqlite" or needs_commit(connection):
@@ -90,7 +90,7 @@ def write_lock_lasts(seconds: float, *, using: str) -> bool:
         try:
             cursor.execute("BEGIN IMMEDIATE")
         except OperationalError as error:
-            # Another error may mean a read-only file, and a commit means that writers only take turns.
+            # Another error may mean a read-only file. A new data version means that writers are taking turns.
             return lock_timed_out(error) and cursor.execute("PRAGMA data_version").fetchone() == before
         connection.rollback()
     return False

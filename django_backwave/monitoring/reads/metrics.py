@@ -1,6 +1,6 @@
-"""The present numbers of one database, for every page, endpoint and command that sums them up.
+"""The current metrics of one database, for every page, endpoint and command that summarises them.
 
-Every read is bounded, and ``Figures.read`` gives each a time limit.
+Every query is bounded, and ``Metrics.read`` gives each a timeout.
 """
 
 from collections import Counter, defaultdict
@@ -58,38 +58,38 @@ logger = get_logger("monitoring")
 #: Seconds that one statement may take.
 TIME_LIMIT = 2.0
 
-#: The most rows that are read of given-up jobs, and at the head of a queue.
+#: The maximum number of rows that are read of dead letters, or from the front of a queue.
 MOST_READ = 1_000
 
 
 class Bounds(NamedTuple):
-    """Where reads end. The defaults are for a page."""
+    """The maximum number of rows that each query reads. The defaults suit an admin page."""
 
-    due: int = MOST  # of each queue
-    later: int = 10_000  # of each queue
-    waiting: int = 10_000  # limited jobs and children of each queue; held and running jobs of all
-    dead: int = 10_000  # of each state
-    names: int = 200  # the jobs of each queue whose names are looked at
-    children: int = 1_000  # the children whose latches are checked, and the parents likewise
+    due: int = MOST  # per queue
+    later: int = 10_000  # per queue
+    waiting: int = 10_000  # limited jobs and children per queue; held jobs and running jobs in total
+    dead: int = 10_000  # per state
+    names: int = 200  # jobs per queue whose names are sampled
+    children: int = 1_000  # children whose latches are checked, and the same number of parents
 
 
 class Figures:
-    """Reads each number when it is first asked for. Only inside ``read`` is there a time limit."""
+    """Reads each metric lazily, on first access. The timeout applies only inside ``read``."""
 
     def __init__(
         self, using: str, bounds: Bounds | None = None, *, is_main: bool = False, now: datetime | None = None
     ) -> None:
-        """``is_main``: treat it as the jobs' database, whatever the settings say."""
+        """With ``is_main``, treat ``using`` as the jobs' database, regardless of the settings."""
         self.using, self._bounds, self._now = using, bounds or Bounds(), now
         self.is_main = is_main or using == conf.jobs_database() or bool(shards.known(using))
         self._backlogs: dict[str, Backlog] = {}
         self._schedules: list[Status] | None = None
-        self.absent = False  # another database that does not have our tables
+        self.absent = False  # True for a secondary database without this package's tables
         self.failed = False
         self.timed_out = False
 
     def read[T](self, reading: Callable[[], T]) -> T | None:
-        """Call a function under the time limit. Return None if it could not finish."""
+        """Call a function with a statement timeout. Return None if the function could not finish."""
         try:
             with time_limit(TIME_LIMIT, self.using), skipping():
                 tables = connections[self.using].introspection.table_names
@@ -115,7 +115,7 @@ class Figures:
         return alias in connections and address_of(alias) == address_of(self.using)
 
     def last(self, number: int, span: Span) -> range:
-        """Return the last minutes or hours, as the tally's reads take them."""
+        """Return the last ``number`` minutes or hours, as the range that the tally's queries take."""
         return tally.steps(span, number, minute_of(self.at))
 
     # Workers and what they hold.
@@ -127,7 +127,7 @@ class Figures:
 
     @cached_property
     def is_locked(self) -> bool:
-        """Whether a transaction keeps SQLite's write lock. Finding that out takes a second if it does."""
+        """Whether a transaction is holding SQLite's write lock. If so, this check takes a second."""
         return locks.write_lock_lasts(locks.BRIEF, using=self.using)
 
     @cached_property
@@ -138,44 +138,44 @@ class Figures:
 
     @cached_property
     def holders(self) -> list[Any]:
-        """The few columns of the running jobs that counts need."""
+        """The running jobs, with only the few columns that counting needs."""
         columns = ("id", "queue", "worker", "name", "started_at")
         return list(self.leases.only(*columns).values_list(*columns, named=True)[: self._bounds.waiting])
 
     @cached_property
     def running(self) -> Counter[str]:
-        """The leases of each queue."""
+        """The number of leases per queue."""
         return Counter(each.queue for each in self.holders)
 
     @cached_property
     def held(self) -> Counter[str]:
-        """The leases of each worker."""
+        """The number of leases per worker."""
         return Counter(each.worker for each in self.holders)
 
     def count_leases(self, worker: Worker) -> int:
-        """Return how many leases a worker holds, also if there are more running jobs than ``holders`` has."""
+        """Return how many leases a worker holds, even if ``lease_rows`` was truncated."""
         is_complete = len(self.holders) < self._bounds.waiting
         return self.held[worker.name] if is_complete else self.leases.filter(worker=worker.name).count()
 
     @cached_property
     def silent(self) -> list[Worker]:
-        """The workers that hold leases and have not been seen lately."""
+        """The workers that hold leases and haven't been seen recently."""
         rows = lookups.workers_named(
             self.held.keys() - {each.name for each in self.workers}, using=self.using
         )
         return [each for each in rows.values() if seconds_between(each.seen_at, self.at) >= lookups.SILENCE]
 
     def without_workers(self, queues: Iterable[str]) -> list[str]:
-        """Return those of the queues that no live worker serves, in order."""
+        """Return those of ``queues`` that no live worker serves, sorted."""
         return sorted(queue for queue in queues if not any(each.serves(queue) for each in self.workers))
 
     def busy(self, worker: Worker) -> int:
-        """Return a worker's slots in use. It may have claimed more jobs than that."""
+        """Return the number of a worker's busy slots. The worker may have claimed more jobs than that."""
         return worker.concurrency - worker.free_slots(self.held[worker.name])
 
     @property
     def slots(self) -> tuple[int, int]:
-        """The busy slots of live workers, and all of them."""
+        """The number of busy slots, and the total number of slots, of the live workers."""
         return sum(map(self.busy, self.workers)), sum(each.concurrency for each in self.workers)
 
     def running_longest(self, most: int) -> list[Lease]:
@@ -185,7 +185,7 @@ class Figures:
 
     @cached_property
     def movement(self) -> Movement:
-        """Tells whether queues and running jobs move."""
+        """Tells whether queues and running jobs are making progress."""
         return Movement(self.at, self.using)
 
     # Queues.
@@ -197,7 +197,7 @@ class Figures:
 
     @cached_property
     def heads(self) -> dict[str, tuple[float, list[int]]]:
-        """The queues with ready jobs: the age of the first, and their priorities."""
+        """For each queue with ready jobs, the age of its first job and its priorities."""
         return backlog.heads(self.at, using=self.using)
 
     @cached_property
@@ -212,7 +212,10 @@ class Figures:
         }
 
     def _age_past_pauses(self, queue: str) -> float | None:
-        """Return the age of the oldest job that may run: negative if none is due, None if out of reach."""
+        """Return the age of the queue's oldest due job whose name isn't paused.
+
+        The result is negative if no such job is due, and None if the bounded read found only paused jobs.
+        """
         found, is_all = [-1.0], True
         for priority in self.heads[queue][1]:
             jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
@@ -235,7 +238,7 @@ class Figures:
 
     @cached_property
     def ages_with_paused(self) -> dict[str, float]:
-        """Like ``ages``, but ready jobs that a pause holds count too."""
+        """Like ``due_ages``, but paused ready jobs count too."""
         ages = {queue: age for queue, (age, _) in self.heads.items() if age >= 0}
         return lane_waits.with_lanes(_with_put_off(ages, self.put_off), self.lane_waits)
 
@@ -251,12 +254,12 @@ class Figures:
 
     @property
     def put_off(self) -> list[unroutable.HandedBack]:
-        """The jobs of ``handed_back`` that count as late. An unroutable job has a rule of its own."""
+        """The jobs of ``handed_back`` that count as late. Unroutable jobs have a separate rule."""
         return [each for each in self.handed_back if not each.is_unroutable]
 
     @property
     def buried(self) -> list[str]:
-        """The queues in which all jobs that were read have paused names."""
+        """The queues in which the bounded read found only jobs with paused names."""
         return [queue for queue, age in self._ages.items() if age is None]
 
     def first_jobs(self, queue: str, *, most: int = MOST_READ, backwards: bool = False) -> list[Any]:
@@ -284,23 +287,26 @@ class Figures:
 
     @cached_property
     def waiting_names(self) -> set[tuple[str, str]]:
-        """Queue and name of the first jobs of each queue."""
+        """The (queue, name) pairs of the first jobs of each queue."""
         ready = ready_jobs(self.using).order_by("queue", "priority", "due_at")
         return {*backlog.names(ready, self._bounds.names), *self._limited_names}
 
     @cached_property
     def _waiting_queues(self) -> set[str]:
-        """The queues with jobs in lanes or after others."""
+        """The queues with jobs that wait in lanes or for other jobs."""
         return set(queues_with_waiting(self.using))
 
     def queues(self, others: Iterable[str]) -> list[str]:
-        """Return the queues that have unfinished or given-up jobs or a pause, and these; the latest first."""
+        """Return ``others`` and the queues with unfinished jobs, dead letters or a pause, by lateness."""
         dead = {queue for counts in self.dead.values() for queue in counts.by_queue}
         known = {*self.heads, *self._waiting_queues, *self.running, *self.paused.queues, *dead, *others}
         return sorted(known, key=lambda queue: (-(self.ages.get(queue, -1) // 60), queue))
 
     def backlogs(self, queues: Iterable[str]) -> dict[str, Backlog]:
-        """Count for a page. Once ``MOST`` due jobs are counted, the other queues get a tenth of that."""
+        """Count the backlogs of several queues for a page.
+
+        Once the due jobs in total reach the counting bound, each further queue gets a tenth of that bound.
+        """
         found, due = {}, 0
         for queue in queues:
             found[queue] = self._count(queue, MOST if due < MOST else MOST // 10)
@@ -328,7 +334,7 @@ class Figures:
             )
         return found
 
-    # Jobs that come after others.
+    # Jobs that wait for other jobs.
 
     @cached_property
     def held_by_failures(self) -> Counts:
@@ -364,7 +370,7 @@ class Figures:
     # Schedules, RabbitMQ and the outbox.
 
     def schedules(self, declared: Callable[[], Mapping[str, ScheduleRule]]) -> list[Status]:
-        """Return the schedules that matter most. ``declared`` returns the rules of this process's code."""
+        """Return the most urgent schedules. ``declared`` returns the rules that this code declares."""
         if self._schedules is None:
             self._schedules = Survey(declared(), using=self.using, now=self.at).most_urgent()
         return self._schedules
@@ -376,7 +382,7 @@ class Figures:
 
     @cached_property
     def undelivered(self) -> messages.Unsent | None:
-        """The oldest job that this database's outbox has not delivered, unless that is paused."""
+        """The oldest job that this database's outbox has not delivered, unless delivery is paused."""
         is_delivering = (
             OUTBOX in self.heads and OUTBOX not in self.paused.queues and DELIVER not in self.paused.names
         )
@@ -393,12 +399,12 @@ class Figures:
 
     @cached_property
     def failures(self) -> dict[tally.Group, tuple[int, int]]:
-        """Each group's failures in the last hour, and all tries of its job."""
+        """Per job name and error: the failures in the last hour, and all attempts of that job name."""
         return tally.failures(self.last(60, Span.MINUTE), using=self.using)
 
     @cached_property
     def given_up(self) -> dict[tuple[str, str | None], list[UUID]]:
-        """The newest given-up jobs, by name and error; None stands for a quarantine."""
+        """The ids of the newest dead letters, by job name and error. The error is None for a quarantine."""
         found = defaultdict(list)
         for state in sorted(GIVEN_UP):
             jobs = self._ended(state)
@@ -408,22 +414,22 @@ class Figures:
 
     @cached_property
     def more_given_up(self) -> bool:
-        """Whether ``given_up`` may lack some."""
+        """Whether ``dead_by_error`` may be incomplete."""
         return sum(map(len, self.given_up.values())) >= MOST_READ
 
     @cached_property
     def dead(self) -> dict[JobState, Counts]:
-        """The newest dead-lettered jobs by queue, and the newest quarantined ones."""
+        """The counts per queue of the newest dead-lettered jobs, and of the newest quarantined ones."""
         return {state: backlog.by_queue(self._ended(state), self._bounds.dead) for state in sorted(GIVEN_UP)}
 
     def dead_in(self, queue: str, state: JobState) -> Number:
-        """Return one number of ``dead``."""
+        """Return the count from ``dead`` for one queue and state."""
         return self.dead[state].of(queue)
 
     def last_dead(self, queue: str | None = None) -> UUID | None:
         """Return the newest dead-lettered job, or else quarantined one, of a queue or of all."""
         for state, counts in self.dead.items():
-            # Query only where ``dead`` has found a job, so that this read is bounded as that one is.
+            # Query only where ``dead`` has found a job, so that this read has the same bound.
             if counts.by_queue.get(queue) if queue is not None else counts.by_queue:
                 jobs = self._ended(state) if queue is None else self._ended(state).filter(queue=queue)
                 return jobs.values_list("pk", flat=True).first()

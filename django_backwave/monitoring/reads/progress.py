@@ -12,15 +12,15 @@ from django_backwave.client.notes import Progress
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 
-#: Jobs per statement. Each may have ``MOST_STEPS`` steps, and no index orders these by time.
+#: Jobs per statement. Each job may have the maximum number of steps, and no index orders steps by time.
 BATCH = 100
 
 
 def seconds_since_report(job: Job, at: datetime) -> float:
     """Return the seconds since a running job started or called ``context.progress()``."""
     report = Progress.read(job.progress)
-    instants = (job.started_at or at, report and report.at)
-    return min(seconds_between(instant, at) for instant in instants if instant)
+    timestamps = (job.started_at or at, report and report.at)
+    return min(seconds_between(timestamp, at) for timestamp in timestamps if timestamp)
 
 
 def seconds_since_step(job_ids: Sequence[UUID], at: datetime, *, using: str) -> dict[UUID, float]:

@@ -1,4 +1,4 @@
-"""Tells ready jobs apart as due, retrying or scheduled, and counts them at a bounded cost.
+"""Classifies ready jobs as due, retrying or scheduled, and counts them at a bounded cost.
 
 The claim's index separates due jobs from later ones. No index separates retrying jobs from scheduled ones,
 so only the later jobs that come due first are examined. Retries are usually among them.
@@ -44,7 +44,7 @@ def retry_condition(phase: ReadyPhase) -> Q:
 
 
 def _later_phase() -> Case:
-    """Return what selects the phase of a ready job that is not due."""
+    """Return the SQL expression for the phase of a ready job that is not due."""
     last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
     outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
     retrying, scheduled = Value(ReadyPhase.RETRYING.value), Value(ReadyPhase.SCHEDULED.value)
@@ -70,7 +70,7 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
     """Return the phase of each job with one of these ids that is ready."""
     if not ids:
         return {}
-    # Only by primary key: with a condition on the state, SQLite would read the whole claim's index.
+    # Filter only by primary key: with a condition on the state, SQLite would scan the whole claim index.
     found = Job.objects.using(using).filter(pk__in=ids).order_by()
     rows = found.values_list("pk", "state", _phase(now or clock.read(using)))
     return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}

@@ -1,4 +1,4 @@
-"""Tells work that is busy from work that stands still. It reads nothing until a wait has become long."""
+"""Distinguishes busy work from stalled work. Runs no query until a wait has become long."""
 
 import math
 from collections import defaultdict
@@ -16,19 +16,20 @@ from django_backwave.monitoring.reads import limits, progress
 from django_backwave.store.common.pending_jobs import priorities, ready_jobs, waiting_jobs
 from django_backwave.store.reads import lookups, tally
 
-#: The most running jobs that are read.
+#: The maximum number of running jobs that are read.
 MOST_RUNS = 10_000
 
-#: A job counts as moving until it has run for so many times the average of its name.
+#: A job counts as moving until it has run for this multiple of the mean run time of its job name.
 USUAL = 2.0
 
 
 class Movement:
-    """Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
+    """Tells whether queues, gates and jobs are *moving*, which means making progress.
 
+    Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
     A running job is *stalled* if it has shown no progress for that long, and has taken far longer than usual.
-    Several running jobs move unless all are stalled, or most are stalled and have no timeout to end them: one
-    lively job must not hide nine that hang, and slow jobs among lively ones are no incident.
+    A group of running jobs moves unless all are stalled, or most are stalled and have no timeout to end them.
+    So one active job can't hide nine that hang, and a few slow jobs among active ones raise no alarm.
     """
 
     def __init__(self, at: datetime, using: str) -> None:
@@ -38,7 +39,7 @@ class Movement:
     def of_queue(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
         """Whether a queue moves, or only waits its turn under ``--strict``.
 
-        ``only_successes``: its jobs are put off again and again in an outage.
+        Pass ``only_successes`` for a queue whose jobs are postponed repeatedly during an outage.
         """
         if waited <= conf.threshold("max_standstill", queue):
             return True
@@ -59,7 +60,7 @@ class Movement:
         return job_id in self._running and self._most_move([job_id], queue)
 
     def of_older_job(self, job_id: UUID, queue: str, waited: float) -> bool:
-        """Whether the job that a replacement waits for moves. Other rules judge one that doesn't run."""
+        """Whether the earlier job of a key or sequence moves. If it isn't running, other rules cover it."""
         return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung
 
     def preferred_to(self, queue: str) -> str | None:
@@ -77,7 +78,7 @@ class Movement:
 
     @cached_property
     def _hung(self) -> set[UUID]:
-        """The stalled jobs without a timeout. One with a timeout has said how long it may take."""
+        """The stalled jobs without a timeout. A job with a timeout has declared how long it may take."""
         return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
 
     def _recent_work(self, queue: str) -> tally.Work | None:
@@ -110,7 +111,7 @@ class Movement:
     def _are_blocked(self, workers: Sequence[Worker], queue: str) -> bool:
         """Whether strict workers hang, so that an earlier queue moves only because of other workers.
 
-        Slow jobs of the earlier queues belong to their batch, and count only if no slot is left.
+        Slow jobs of the earlier queues are part of those queues' work, and count only if no slot is left.
         """
         blocked = of_earlier_queues = 0
         for worker in workers:
@@ -155,7 +156,7 @@ class Movement:
 
     @cached_property
     def _quiet(self) -> dict[UUID, float]:
-        """The seconds since each running job's last progress, or since its usual time was over."""
+        """Per running job, the seconds since its last progress, or since it exceeded its usual run time."""
         jobs = self._running.values()
         usual = tally.mean_run_times({job.name for job in jobs}, using=self._using)
         since_step = progress.seconds_since_step(list(self._running), self._at, using=self._using)

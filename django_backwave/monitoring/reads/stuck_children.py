@@ -1,4 +1,4 @@
-"""Finds the children that won't start by themselves. Each read ends after so many rows."""
+"""Finds the children that won't start by themselves. Each query reads a bounded number of rows."""
 
 from collections import Counter
 from collections.abc import Collection
@@ -18,15 +18,15 @@ from django_backwave.monitoring.reads.backlog import Counts
 from django_backwave.store.latches import queries
 from django_backwave.store.reads.queues import Number
 
-#: The most levels of a workflow that are counted. Each takes a statement.
+#: The maximum number of workflow levels that are counted. Each level takes one statement.
 MOST_LEVELS = 20
 
 
 class Forgotten(NamedTuple):
     """The children that wait although no parent holds them.
 
-    ``stranded`` have no shut latch, or a parent that is gone. ``untold`` have a parent that has ended, and
-    come with the seconds since then. ``more``: not all waiting children were checked.
+    ``stranded`` children have no shut latch, or a parent that is gone. ``unnotified`` maps each child whose
+    parent has ended to the seconds since then. ``more`` means that not all waiting children were checked.
     """
 
     stranded: list[UUID]
@@ -35,14 +35,14 @@ class Forgotten(NamedTuple):
 
 
 def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
-    """Look at the first jobs that wait for others."""
+    """Check the first ``most`` waiting children, and return those that no parent holds any more."""
     waiting = Job.objects.using(using).filter(queries.AFTER_OTHERS)
     first = list(waiting.order_by("queue").values_list("pk", "sequence")[: most + 1])
     first, more = first[:most], len(first) > most
-    untold = sequences.unfreed_heads({name for _, name in first if name}, at, using=using)
+    unnotified = sequences.unfreed_heads({name for _, name in first if name}, at, using=using)
     ids = [pk for pk, name in first if not name]
     if not ids:
-        return Forgotten([], untold)
+        return Forgotten([], unnotified)
     shut = queries.shut(using).alias(state=queries.column_of("parent_id"))
     due = Q()
     for state in sorted(TERMINAL):
@@ -58,17 +58,16 @@ def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
         child_due_at=queries.column_of("child_id", "due_at"),
         child_state=queries.column_of("child_id"),
     )
-    for child, end, due_at in ends.filter(child_state=WAITING).values_list("child_id", "end", "child_due_at")[
-        :most
-    ]:
-        # A child that was enqueued or requeued after the end has waited only since then.
+    rows = ends.filter(child_state=WAITING).values_list("child_id", "end", "child_due_at")
+    for child, end, due_at in rows[:most]:
+        # A child that was enqueued or requeued after its parent's end has waited only since then.
         seconds = min(seconds_between(end or due_at, at), seconds_between(due_at, at))
-        untold[child] = max(seconds, untold.get(child, seconds))
-    return Forgotten(sorted(stranded), untold, more)
+        unnotified[child] = max(seconds, unnotified.get(child, seconds))
+    return Forgotten(sorted(stranded), unnotified, more)
 
 
 def held(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> Counts:
-    """Count the jobs that wait for a parent in one of these states, or behind such a head of a sequence."""
+    """Count the jobs that wait for a parent, or for a sequence's head, in one of the states ``by``."""
     latches = _holding(using, by).values("child_id", "queue")[: most + 1]
     sql, params = latches.query.get_compiler(using).as_sql()
     with connections[using].cursor() as cursor:
@@ -87,7 +86,7 @@ def held(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> Counts:
 
 
 def first_held(queue: str, *, most: int, using: str) -> list[UUID]:
-    """Return some jobs of a queue that wait for a failed parent. A job comes once for each such parent."""
+    """Return some jobs of a queue that wait for a failed parent. A job is listed once per such parent."""
     return list(_holding(using).filter(queue=queue).values_list("child_id", flat=True)[:most])
 
 
@@ -99,9 +98,9 @@ def one_held(queue: str, *, using: str) -> UUID | None:
 
 
 def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int, using: str) -> Number:
-    """Count the jobs that wait for these, directly or through others. It reads about ``most`` latches.
+    """Count the jobs that wait for ``job_ids``, directly or indirectly. Reads about ``most`` latches.
 
-    ``have_failed``: these jobs have ended, and so hold only the children that insist on a success.
+    ``have_failed`` means that these jobs have ended, and so hold only the children that require a success.
     """
     holding = queries.shut(using).alias(state=queries.column_of("child_id")).filter(state=WAITING)
     latches = holding.filter(if_failed__in=(IfFailed.WAIT, HOLD)) if have_failed else holding
@@ -123,7 +122,7 @@ def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int
 def _holding(using: str, states: Collection[int] = REQUEUEABLE) -> Any:
     """Return the shut latches of failed parents, with the ``queue`` of each child that waits.
 
-    Starting from the children, a database would first read all of them.
+    The query starts from the parents. Starting from the children, the database would read all of them.
     """
     jobs = Job.objects.using(using)
     failed = jobs.filter(latching=BLOCKING, state__in=states).values("pk")

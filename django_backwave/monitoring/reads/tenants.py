@@ -1,4 +1,4 @@
-"""Reads whether a limit has a tenant that an operator has typed."""
+"""Checks whether a tenant name that an operator has typed is in use under a limit."""
 
 from django.db.models import Q
 
@@ -10,9 +10,9 @@ from django_backwave.store.limits.lanes import queues_with_waiting
 
 
 def is_seen(limit: str, tenant: str, *, using: str) -> bool:
-    """Whether a tenant has passed a limit lately, or has jobs in a lane, which may be another limit's."""
+    """Whether a tenant has recently passed a limit, or has jobs waiting in a lane of any limit."""
     key = lane_of(limit, tenant)
-    # Only a row that a worker has written counts: an operator's numbers may be for a misspelt tenant.
+    # Only a row that a worker has written counts: an operator may have set numbers for a misspelt tenant.
     used = Limit.objects.using(using).filter(Q(takes__gt=0) | Q(closed_until__isnull=False), pk=key)
     if Place.objects.using(using).filter(gate=key).exists() or used.exists():
         return True

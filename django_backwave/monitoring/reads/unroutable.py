@@ -22,21 +22,24 @@ from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock
 
-#: Seconds ahead within which a job that was handed back is due, also if that happens during the read.
+#: A handed-back job is due within this many seconds, even if it is handed back during the read.
 REACH = UNROUTABLE_CAP + 5.0
 
-#: The rows that all ranges share, and the most that one of them gets.
-ROWS, ROWS_OF_A_RANGE = 20_000, 5_000
+#: The number of rows that all index ranges share, and the maximum for one range.
+ROWS = 20_000
+ROWS_OF_A_RANGE = 5_000
 
-#: The most ranges in all, and the most in one statement: SQLite joins at most 500 with UNION.
-RANGES, RANGES_OF_A_STATEMENT = 1_000, 200
+#: The maximum number of ranges in total, and per statement. SQLite joins at most 500 with UNION.
+RANGES = 1_000
+RANGES_OF_A_STATEMENT = 200
 
-#: The pages that are read of a queue's limited jobs, and the rows of each.
-PAGES, PAGE = 5, 500
+#: The number of pages that are read of a queue's limited jobs, and the rows per page.
+PAGES = 5
+PAGE = 500
 
 
 class HandedBack(NamedTuple):
-    """The job of a queue and name that has been handed back for longest, and its seconds since it was due."""
+    """The longest handed-back job of a queue and name. ``age`` is the seconds since it was first due."""
 
     queue: str
     name: str
@@ -46,7 +49,7 @@ class HandedBack(NamedTuple):
 
 
 class _Range(NamedTuple):
-    """Adjacent rows of an index, as SQL. Without ``most``, the range gets its share of ``ROWS``."""
+    """Adjacent rows of an index, as SQL. Without ``most``, the range gets its share of ``MAX_ROWS``."""
 
     index_name: str
     where: str
@@ -56,14 +59,14 @@ class _Range(NamedTuple):
 
 
 class _Window(NamedTuple):
-    """``UNROUTABLE_IN_LANE`` seconds ago, now, and ``REACH`` seconds later, as the database stores them."""
+    """Three timestamps in the database's format: shortly before now, now, and the end of the lookahead."""
 
     lately: Any
     at: Any
     end: Any
 
     def ranges(self, index: str, where: str, *params: Any) -> Iterator[_Range]:
-        """Yield the jobs that come due next, and those that came due last. Older ones count as late."""
+        """Yield ranges of the jobs that come due next and that came due last. Older jobs count as late."""
         yield _Range(
             index, f"{where} AND due_at > %s AND due_at <= %s", [*params, self.at, self.end], "due_at"
         )
@@ -73,20 +76,20 @@ class _Window(NamedTuple):
 def longest(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
 ) -> list[HandedBack]:
-    """Return one job for each queue and name, and one that is unroutable, the oldest first.
+    """Return the oldest handed-back job and the oldest unroutable job per queue and name, oldest first.
 
-    ``heads`` are those of ``backlog.heads``.
+    ``heads`` is the result of ``backlog.read_queue_heads``.
     """
-    instants = (clock.after(at, -UNROUTABLE_IN_LANE), at, clock.after(at, REACH))
-    window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in instants))
+    timestamps = (clock.after(at, -UNROUTABLE_IN_LANE), at, clock.after(at, REACH))
+    window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
     running = _Range("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", ROWS_OF_A_RANGE)
     in_lanes = (each for queue in sorted(limited_queues) for each in _in_lanes(queue, window, using))
     ranges = list(islice(chain([running], _ready(heads, window), in_lanes), RANGES))
     share = min(ROWS_OF_A_RANGE, ROWS // len(ranges))
     found = [
         HandedBack(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
-        for some in batched(ranges, RANGES_OF_A_STATEMENT)
-        for queue, name, due, since, job_id in _read(some, share, window, using)
+        for batch in batched(ranges, RANGES_OF_A_STATEMENT)
+        for queue, name, due, since, job_id in _read(batch, share, window, using)
     ]
     oldest = dict[tuple[str, str, bool], HandedBack]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
@@ -102,7 +105,7 @@ def _ready(heads: Mapping[str, tuple[float, list[int]]], window: _Window) -> Ite
 
 
 def _in_lanes(queue: str, window: _Window, using: str) -> Iterator[_Range]:
-    """Yield pages of a queue's limited jobs. Of a lane that goes on past its page, yield only the window."""
+    """Yield pages of a queue's limited jobs. For a lane that exceeds its page, add only the time window."""
     index, of_queue, after = "backwave_waiting", f"state = {WAITING} AND queue = %s", ""
     jobs = waiting_jobs(using).filter(queue=queue)
     in_order = jobs.order_by("lane", "-priority")
@@ -119,7 +122,7 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
     """Read the ranges in one statement, so that a job which moves from one to another is not missed."""
     connection = connections[using]
     table = connection.ops.quote_name(Job._meta.db_table)
-    # Left alone, MariaDB takes another index, or walks through all later jobs to the start of a range.
+    # Without a hint, MariaDB picks another index, or scans all later jobs to reach the start of a range.
     hint = "FORCE INDEX ({})" if connection.vendor == "mysql" else ""
     rows = " UNION ALL ".join(
         f"""SELECT * FROM (

@@ -1,4 +1,4 @@
-"""What both ``why()`` and the rules of monitoring say of a wait, so that they can't disagree."""
+"""The verdicts on waits that ``why()`` and the monitoring rules share, so that they can't disagree."""
 
 import math
 from collections import Counter
@@ -26,21 +26,21 @@ from django_backwave.store.reads.pauses import age
 #: for its limit, and whether a worker can run it is unknown until its next start.
 UNROUTABLE_IN_LANE = 30.0
 
-#: How many of the longest runs are examined for progress.
+#: The number of longest-running jobs that are examined for progress.
 MOST_RUNS = 1_000
 
-#: The wording for each of the package's own jobs that is put off, and so never due for long, in an outage.
+#: The message code for each built-in job that is postponed during an outage, and so is never due for long.
 PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
 
 
 def is_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
-    """Whether a wait needs attention. ``moves``: what it waits behind is busy, and not stuck."""
+    """Whether a wait needs attention. ``moves`` means that the work causing the wait is making progress."""
     is_stuck = not moves and waited > conf.threshold("max_standstill", queue)
     return is_stuck or waited > conf.threshold("max_due_age", queue)
 
 
 def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
-    """Say why none of the live workers can run a job."""
+    """Return the reason why no live worker can run a job, or None if one can."""
     serving = [each for each in workers if each.serves(queue)]
     if not serving:
         return reason("queue-unserved", queue=queue)
@@ -53,7 +53,7 @@ def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
 def slots_busy(
     workers: Sequence[Worker], leases: Sequence[Any], at: datetime, *, stalled: Collection[UUID] = ()
 ) -> Reason | None:
-    """Say that these workers have no free slot, and which job has kept its slot longest.
+    """If these workers have no free slot, return a reason that names the job with the oldest slot.
 
     The ``stalled`` jobs come first, because the advice is to restart the named job's worker.
     """
@@ -71,7 +71,7 @@ def slots_busy(
 
 
 def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
-    """Say of the running jobs that no timeout will end for how long each has shown no progress."""
+    """Yield each running job without a timeout, with a reason that says how long it has shown no progress."""
     rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
     rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress")
     unlimited = [
@@ -87,7 +87,7 @@ def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason
 
 
 def unleased(workers: Sequence[Worker]) -> list[Reason]:
-    """Name the handlers that have kept a slot for long after their attempts ended, the longest first."""
+    """Return a reason per handler that has kept its slot long after its attempt ended, the longest first."""
     found = [
         reason("slot-kept", worker=worker.name, job=each.job, name=each.name, seconds=each.seconds)
         for worker in workers

@@ -75,15 +75,15 @@ from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
 #: Seconds that one statement may take.
 TIME_LIMIT = 2.0
 
-#: The most jobs that are counted.
+#: The maximum number of jobs that are counted.
 MOST_COUNTED = 10_000
 
-#: Under SQLite's write lock, these reasons are false.
+#: These reasons say that nothing blocks the job, which is false while SQLite's write lock is held.
 _NOTHING_HOLDS_IT = {"any-moment", "not-known"}
 
 
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
-    """Return at least one reason. After a timeout the answer has those that were found before it."""
+    """Return an answer with at least one reason. After a timeout, it has the reasons found until then."""
     at, job = clock.read(using, now), None
     with collecting(using) as found:
         rows = Job.objects.using(using).filter(pk=job_id)
@@ -101,7 +101,7 @@ def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
 
 @contextmanager
 def collecting(using: str) -> Iterator[list[Reason]]:
-    """Give a list for reasons. A read that takes too long ends the block, and becomes the last of them."""
+    """Yield a list to collect reasons in. A query that times out ends the block and adds a final reason."""
     found: list[Reason] = []
     try:
         with time_limit(TIME_LIMIT, using), skipping():
@@ -118,7 +118,7 @@ def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
 
 
 def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
-    """On SQLite, add the write lock if it lasts, and correct the advice to add workers."""
+    """On SQLite, add a reason for a long-held write lock, and correct the advice to add workers."""
     if has_row_locks(using):
         return found
     if not locks.write_lock_lasts(TIME_LIMIT, using=using):
@@ -131,7 +131,7 @@ def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
 
 
 def write_lock(seconds: float, at: datetime | None, *, using: str) -> Reason:
-    """Return the reason for a lock that was found. While workers are alive, it is likely an atomic job's."""
+    """Return the reason for a held write lock. While workers are alive, an atomic job probably holds it."""
     is_brief = lookups.live_workers(using=using, now=at)
     return reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
 
@@ -148,15 +148,15 @@ def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
     with suppress(OverflowError):
         if job_id.version == 7 and made_at(job_id) <= at:
             seconds = age(made_at(job_id), at)
-    said = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
-    yield for_celery(said) if conf.has_celery() else said
+    explanation = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
+    yield for_celery(explanation) if conf.has_celery() else explanation
     for each in lookups.actions_on(job_id, limit=MOST_NAMED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
         yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=age(each.at, at))
 
 
 class _Inquiry:
-    """The questions about one job at one instant."""
+    """Finds the reasons for one job's state at one point in time."""
 
     def __init__(self, job: Job, at: datetime, using: str) -> None:
         self.job, self.at, self.using = job, at, using
@@ -178,7 +178,7 @@ class _Inquiry:
         return self._ended()
 
     def _with_verdict(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
-        """Add what monitoring says of a long wait, unless a reason already asks somebody to act."""
+        """Yield ``reasons``, then the verdict on a long wait, unless a reason already calls for action."""
         act = False
         for each in reasons:
             act |= each.act
@@ -189,10 +189,8 @@ class _Inquiry:
     def _verdict(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
         moves = partial(self._movement.of_queue, job.queue)
-        is_long, since = (
-            partial(wait_verdicts.is_too_long, job.queue),
-            seconds_between(job.enqueued_at, self.at),
-        )
+        is_long = partial(wait_verdicts.is_too_long, job.queue)
+        since = seconds_between(job.enqueued_at, self.at)
         if job.name in wait_verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
             yield reason(wait_verdicts.PUT_OFF[job.name], seconds=since)
         elif job.state == JobState.READY:
@@ -205,11 +203,11 @@ class _Inquiry:
                 elif wait.cause is Cause.WORKERS and is_long(seconds, moves=moves(seconds)):
                     yield reason("late", queue=job.queue, seconds=seconds)
 
-    def _since(self, instant: datetime | None) -> float | None:
-        return age(instant, self.at)
+    def _since(self, timestamp: datetime | None) -> float | None:
+        return age(timestamp, self.at)
 
-    def _is_past(self, instant: datetime | None) -> bool:
-        return instant is not None and to_utc(instant) <= self.at
+    def _is_past(self, timestamp: datetime | None) -> bool:
+        return timestamp is not None and to_utc(timestamp) <= self.at
 
     @cached_property
     def _movement(self) -> Movement:
@@ -233,7 +231,7 @@ class _Inquiry:
 
     @cached_property
     def _own_cause(self) -> str | None:
-        """How the job's cause begins, if it is one of these texts of ours. The rest may be secret."""
+        """The package's own message with which the job's cause begins, if any. The rest may be secret."""
         texts = (
             EXPIRED_CAUSE,
             HELD_BACK_CAUSE,
@@ -275,9 +273,9 @@ class _Inquiry:
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
         wording = "key-newer/superseded" if key.supersedes else "key-newer"
-        said = reason(wording, job=str(key.job_id), state=label, pruned=other is None)
-        # Only a given-up job can be discarded.
-        return said if self.job.state in GIVEN_UP else replace(said, remedy="")
+        explanation = reason(wording, job=str(key.job_id), state=label, pruned=other is None)
+        # The remedy advises a discard, which only applies to dead letters.
+        return explanation if self.job.state in GIVEN_UP else replace(explanation, remedy="")
 
     def _discarded(self) -> Reason:
         actions = lookups.actions_on(self.job.pk, using=self.using)
@@ -310,7 +308,12 @@ class _Inquiry:
         job, seconds = self.job, self._since(self.job.finished_at)
         if job.state == JobState.QUARANTINED:
             unreadable = job.unroutable_since is None
-            kind = "/unreadable" if unreadable else "/step" if self._own_cause == HELD_BACK_CAUSE else ""
+            if unreadable:
+                kind = "/unreadable"
+            elif self._own_cause == HELD_BACK_CAUSE:
+                kind = "/step"
+            else:
+                kind = ""
             return reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
@@ -337,7 +340,7 @@ class _Inquiry:
         return [reason("waiting")]
 
     def _behind_sequence(self) -> Iterator[Reason]:
-        """Say that a job has waited too long for the head of its sequence."""
+        """Yield a reason if the job has waited too long for the head of its sequence."""
         own = Job.objects.using(self.using).filter(pk=self.job.pk)
         for wait in sequences.waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
             moves = self._movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
@@ -346,7 +349,7 @@ class _Inquiry:
                 yield wait.reason()
 
     def _behind_key(self) -> Iterator[Reason]:
-        """Say that a replacement has waited too long for an older job of its key, unless it is paused."""
+        """Yield a reason if an unpaused replacement has waited too long for an older job of its key."""
         waits = key_waits.of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
         if not waits or any(self._pauses()):
             return
@@ -359,24 +362,23 @@ class _Inquiry:
 
     def _lapsed(self) -> Iterator[Reason]:
         wording = "lease-lapsed" if self._workers else "lease-lapsed/alone"
-        said = reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
-        yield self._with_pending_cancel(said)
+        explanation = reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
+        yield self._with_pending_cancel(explanation)
         yield from self._locked()  # the sweep skips a locked row
 
     def _leased(self) -> Iterator[Reason]:
-        said = self._running()
+        explanation = self._running()
         # An unroutable job is claimed again before each hand-back.
-        if said.code in ("claimed", "runner-starting"):
+        if explanation.code in ("claimed", "runner-starting"):
             yield from self._handed_back()
-        yield self._with_pending_cancel(said) if said.code == "worker-silent" else said
-        if (self._since(self.job.started_at) or 0.0) > (
-            most := conf.threshold("max_running", self.job.queue)
-        ):
+        yield self._with_pending_cancel(explanation) if explanation.code == "worker-silent" else explanation
+        most = conf.threshold("max_running", self.job.queue)
+        if (self._since(self.job.started_at) or 0.0) > most:
             hung = wait_verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
             yield from (each for _, each in hung if each.values["seconds"] > most)
 
-    def _with_pending_cancel(self, said: Reason) -> Reason:
-        return said if self.job.cancel_requested_at is None else with_pending_cancel(said)
+    def _with_pending_cancel(self, explanation: Reason) -> Reason:
+        return explanation if self.job.cancel_requested_at is None else with_pending_cancel(explanation)
 
     def _running(self) -> Reason:
         job = self.job
@@ -403,7 +405,7 @@ class _Inquiry:
 
     def _time(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.at, self.job.due_at)
-        # Run now would not help a job that workers keep handing back.
+        # Don't report a handed-back job as "due later": the advice to run it now wouldn't help.
         if seconds <= (UNROUTABLE_CAP if job.unroutable_since or job.first_due_at else 0):
             return
         last, due = self._last_attempt(), partial(reason, until=job.due_at, seconds=seconds)
@@ -416,7 +418,7 @@ class _Inquiry:
             if wait.kind == Kind.SLEEP:
                 yield due("sleeping", step=without_suffix(wait.name))
             elif steps.was_woken(job.pk, wait.events, using=self.using):
-                yield due("later")  # an operator has put it off since
+                yield due("later")  # the event has arrived, but an operator has postponed the job since
             else:
                 until = wait.until or job.due_at  # an operator may have made the job due before that
                 left = max(0.0, seconds_between(self.at, until))
@@ -438,8 +440,8 @@ class _Inquiry:
         job, workers = self.job, self._workers
         if not workers:
             yield reason("no-worker")
-        elif said := wait_verdicts.unserved(workers, job.queue, job.name):
-            yield for_celery(said) if self._is_celery else said
+        elif explanation := wait_verdicts.unserved(workers, job.queue, job.name):
+            yield for_celery(explanation) if self._is_celery else explanation
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._able, self.at, using=self.using)
         yield from self._handed_back()
@@ -482,7 +484,8 @@ class _Inquiry:
         if ahead.value:
             yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
         is_explained = bool(busy or ahead.value)
-        is_strict = any(each.queues_before(self.job.queue) for each in self._able)  # saves others the reads
+        # Checked first, to skip the queries of ``queue_preferred_to`` unless a worker uses --strict.
+        is_strict = any(each.queues_before(self.job.queue) for each in self._able)
         if is_strict and (preferred := self._movement.preferred_to(self.job.queue)):
             yield reason("strict-order", queue=preferred)
         elif not is_explained and seconds < SOON and not ahead.more:

@@ -1,4 +1,4 @@
-"""Finds the jobs that latches connect with one job, and how deep each lies."""
+"""Finds the jobs that latches connect to one job, and the depth of each in the workflow."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -12,15 +12,16 @@ from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.latches.queries import BATCH, only_orders
 
-#: The search ends at so many jobs, or after so many seconds: a chain costs a statement for each job.
-MOST_JOBS, SECONDS = 30_000, 2.0
+#: The search stops at this many jobs or after this many seconds, because a chain costs a statement per job.
+MOST_JOBS = 30_000
+SECONDS = 2.0
 
-#: A job's id as a number: sets of UUIDs are several times slower.
+#: A job's id as an integer, because sets of UUIDs are several times slower.
 type Id = int
 
 
 class Workflow:
-    """The jobs around one, including pruned parents. ``is_cut``: there may be more, further away."""
+    """The jobs connected to one job, including pruned parents. ``is_cut`` means the search stopped early."""
 
     def __init__(self, job_id: UUID, *, using: str) -> None:
         self.parents: defaultdict[Id, set[Id]] = defaultdict(set)
@@ -42,11 +43,11 @@ class Workflow:
                 if max(len(latches), len(self._ids)) >= MOST_JOBS or (latches and clock.monotonic() > end):
                     self.is_cut = True
                     return
-            # So that many siblings don't read the latches to their few relatives a second time.
+            # Exclude these next time, so that many siblings don't re-read the latches to their few relatives.
             before = level[:10]
 
     def depths(self) -> dict[Id, int]:
-        """Return each job's depth: 1 without parents, and else one more than that of its deepest parent."""
+        """Return each job's depth: 1 without parents, otherwise one more than its deepest parent's."""
         missing = {job: len(parents) for job, parents in self.parents.items()}
         level, depth = self._ids - missing.keys(), 1
         found = dict.fromkeys(self._ids, depth)
