@@ -1,1 +1,1 @@
-"""Prometheus, OpenTelemetry and Sentry. Each module needs the extra of its name."""
+"""Integrations with Celery, Prometheus, OpenTelemetry and Sentry. Each needs its library installed."""

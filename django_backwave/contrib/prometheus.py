@@ -1,4 +1,4 @@
-"""Exports the database's numbers to Prometheus. Any process can answer for all workers.
+"""Exports the database's metrics to Prometheus. Any process can report for all workers.
 
 The gauges cover the ``MOST_QUEUES`` queues that are furthest behind. The counts of dead letters are left out
 if there are too many to count.
@@ -104,32 +104,32 @@ class BackWaveCollector(Collector):
 
     def _read(self, using: str) -> dict[Series, float]:
         was_closed = connections[using].connection is None
-        figures = with_kept_dead(using)
-        found = figures.read(lambda: dict(_gauges(figures)) | self._never_falling(figures))
-        if was_closed:  # the library's own server has a thread for each scrape, and Django sees no request
+        metrics = with_kept_dead(using)
+        found = metrics.read(lambda: dict(_gauges(metrics)) | self._never_falling(metrics))
+        if was_closed:  # prometheus_client's server has a thread per scrape, and Django wouldn't close it
             connections[using].close()
-        return {} if figures.absent else (found or {}) | {("up", ""): found is not None}
+        return {} if metrics.absent else (found or {}) | {("up", ""): found is not None}
 
-    def _never_falling(self, figures: Figures) -> dict[Series, float]:
-        """Hold totals that a failover has set back: Prometheus would take them for a restart from 0.
+    def _never_falling(self, metrics: Figures) -> dict[Series, float]:
+        """Return totals that never decrease, not even after a failover: Prometheus would assume a reset to 0.
 
-        So whoever resets the counters by deleting the rows of ``Tally`` must also restart the web processes.
+        So after resetting the counters by deleting the rows of ``Tally``, restart the web processes too.
         """
         totals = {}
-        for series, [value] in summed((series, [value]) for series, value in _totals(figures)).items():
+        for series, [value] in summed((series, [value]) for series, value in _totals(metrics)).items():
             with self._lock:
-                key = figures.using, series
+                key = metrics.using, series
                 totals[series] = self._highest[key] = max(value, self._highest.get(key, 0))
         return totals
 
 
-def _declared(figures: Figures) -> set[tuple[str, str]]:
+def _declared(metrics: Figures) -> set[tuple[str, str]]:
     discovery.discover_if_possible()
-    return {(task.queue_name, task.job_name) for task in registry.tasks() if figures.is_main}
+    return {(task.queue_name, task.job_name) for task in registry.tasks() if metrics.is_main}
 
 
-def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
-    found = list(rules.found(figures, rules.WATCHED))
+def _gauges(metrics: Figures) -> Iterator[tuple[Series, float]]:
+    found = list(rules.found(metrics, rules.WATCHED))
     concerns = list(filter(rules.needs_attention, found))
     by_rule = Counter(each.rule for each in concerns)
     yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.WATCHED)
@@ -137,39 +137,39 @@ def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
         ("problems", "", each.rule, each.queue or "") for each in without_echoes(concerns)
     ).items()
     unserved = {each.queue for each in found if each.word == "unserved" and not each.excused}
-    is_counted = not any(counts.more for counts in figures.dead.values())
-    for queue in figures.queues(queue for queue, _ in _declared(figures))[:MOST_QUEUES]:
-        backlog = figures.backlog(queue)
+    is_counted = not any(counts.more for counts in metrics.dead.values())
+    for queue in metrics.queues(queue for queue, _ in _declared(metrics))[:MOST_QUEUES]:
+        backlog = metrics.backlog(queue)
         states = {name: getattr(backlog, name).value for name in ("due", "later", "limited", "after", "held")}
-        states["running"] = figures.running[queue]
+        states["running"] = metrics.running[queue]
         states |= {
-            state.name.lower(): figures.dead_in(queue, state).value for state in GIVEN_UP if is_counted
+            state.name.lower(): metrics.dead_in(queue, state).value for state in GIVEN_UP if is_counted
         }
         yield from ((("queue_jobs", "", queue, state), count) for state, count in states.items())
-        yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
-        yield ("queue_paused", "", queue), queue in figures.paused.queues
+        yield ("queue_oldest_due_age_seconds", "", queue), metrics.ages.get(queue, 0)
+        yield ("queue_paused", "", queue), queue in metrics.paused.queues
         yield ("queue_unserved", "", queue), queue in unserved
-    for wait in reversed(figures.lane_waits):  # the longest of a series comes last, and stays
+    for wait in reversed(metrics.lane_waits):  # reversed, so that the longest wait overwrites the others
         if wait.cause is not Cause.WORKERS:
             yield ("limit_oldest_wait_seconds", "", wait.queue, wait.limit, wait.cause.value), wait.age
-    yield ("messages_oldest_age_seconds", ""), figures.unsent.age if figures.unsent else 0
-    yield ("outbox_oldest_age_seconds", ""), figures.undelivered.age if figures.undelivered else 0
-    yield from ((("consumers", "", queue), count) for queue, count in consumers_of(figures).items())
-    busy, slots = figures.slots
-    yield ("workers", "", "alive"), len(figures.workers)
-    yield ("workers", "", "silent"), len(figures.silent)
+    yield ("messages_oldest_age_seconds", ""), metrics.unsent.age if metrics.unsent else 0
+    yield ("outbox_oldest_age_seconds", ""), metrics.undelivered.age if metrics.undelivered else 0
+    yield from ((("consumers", "", queue), count) for queue, count in consumers_of(metrics).items())
+    busy, slots = metrics.slots
+    yield ("workers", "", "alive"), len(metrics.workers)
+    yield ("workers", "", "silent"), len(metrics.silent)
     yield ("worker_slots", "", "busy"), busy
     yield ("worker_slots", "", "free"), slots - busy
 
 
-def _totals(figures: Figures) -> Iterator[tuple[Series, float]]:
-    """Yield the parts of each total."""
-    rows = tally.totals(using=figures.using)
-    # A series that starts above 0 shows no increase, and the first failures would raise no alert.
-    for pair in sorted(_declared(figures) | {row[:2] for row in rows}):
+def _totals(metrics: Figures) -> Iterator[tuple[Series, float]]:
+    """Yield the increments of each counter. The caller sums those of the same series."""
+    rows = tally.totals(using=metrics.using)
+    # Start each series at 0. One that starts higher shows no increase, so its first failures raise no alert.
+    for pair in sorted(_declared(metrics) | {row[:2] for row in rows}):
         yield from ((("attempts", "_total", *pair, outcome.value), 0) for outcome in AttemptOutcome)
     copies = {queue: {SAME: 0, DIFFERENT: 0} for queue in receivers.declared()}
-    for queue, found in (copies | tally.copies(using=figures.using)).items():
+    for queue, found in (copies | tally.copies(using=metrics.using)).items():
         yield from ((("message_copies", "_total", queue, content), count) for content, count in found.items())
     counts: Counter[tuple[str, int]] = Counter()
     times: Counter[tuple[str, int]] = Counter()

@@ -1,11 +1,11 @@
-"""Carries a Sentry trace from the enqueue into the handler, and reports each job that is given up.
+"""Carries a Sentry trace from the enqueue into the handler, and reports each job that becomes a dead letter.
 
-It works with 2.x and 3.x of the SDK. The event is made after the write and not in the hook, which can't know
-whether a failure is the last one, and doesn't see an ignored timeout or a crash. Only a runner makes
-its event before the write, because the exception can't leave its process. So an event is lost if the worker
-is killed right after the write.
+Works with versions 2.x and 3.x of the SDK. The event is created after the outcome is written, and not in the
+hook, which can't know whether a failure is the last one, and doesn't see an ignored timeout or a crash.
+So an event is lost if the worker is killed right after the write. Only a runner creates its event before
+the write, because the exception can't leave its process.
 
-Without these hooks, 2.x makes an event of each ERROR line, several for one job, and 3.x by default none.
+Without these hooks, 2.x creates an event per ERROR line, so several per job, and 3.x by default creates none.
 
 The tag ``backwave.outcome`` is failed, timed_out, abandoned, unroutable, unreadable or step_failed. The last
 is for a step's failure that the handler has caught, which makes an event although the job goes on.
@@ -35,7 +35,7 @@ _OPERATION = "queue.process"
 #: The loggers that write an ERROR about the end of an attempt.
 _TELLERS = ("django_backwave.worker", tasks_logger.name, "celery.worker.request")
 
-#: The SDK, for the calls that not every version has.
+#: The SDK without type checks, for the calls that not every version has.
 _sdk: Any = sentry_sdk
 _IS_2 = sentry_sdk.VERSION.startswith("2.")
 
@@ -45,9 +45,9 @@ def on_enqueue(task: AnyTask) -> dict[str, Any]:
     with tracing.harmless("the job is enqueued without a trace"):
         parent = sentry_sdk.get_traceparent() or ""
         span = (_sdk.traces if _streams() else _sdk).get_current_span()
-        # Outside a span the id is the whole process's, and a schedule's job would never be sampled.
+        # Outside a span, the whole process shares one trace id, and a schedule's job would never be sampled.
         if span is not None and _PARENT.fullmatch(parent) and not parent.startswith(QUIET_TRACE):
-            # Only a message has to say whose it is.
+            # Only a RabbitMQ message needs the baggage that names the sender's organisation.
             return tracing.headers(_HEADER, parent) | (own_baggage() if task.queue_name == MESSAGES else {})
     return {}
 
@@ -74,10 +74,10 @@ def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
     mark = (_span if _streams() else _transaction)(context, stack)
 
     def keep_scopes() -> None:
-        # A fork, because the current scope forgets the span at its end.
+        # Fork the current scope, because it forgets the span when the span ends.
         context._notes.scopes = scope, _sdk.Scope.get_current_scope().fork()
 
-    keep_scopes()  # already now, because a handler that ignores its timeout never gets to the end
+    keep_scopes()  # also before the run, because a handler that ignores its timeout never reaches the end
     stack.callback(keep_scopes)
     return mark
 
@@ -119,7 +119,8 @@ def _span(context: JobContext, stack: ExitStack) -> tracing.Mark:
 
 def _transaction(context: JobContext, stack: ExitStack) -> tracing.Mark:
     name, attributes = _described(context)
-    _sdk.Scope.get_isolation_scope().set_new_propagation_context()  # an early 2.x would keep the thread's
+    # An early 2.x would otherwise keep the thread's propagation context.
+    _sdk.Scope.get_isolation_scope().set_new_propagation_context()
     unstarted = _sdk.continue_trace(_incoming(context), op=_OPERATION, name=name, source="task")
     transaction = stack.enter_context(_sdk.start_transaction(unstarted))
     transaction.set_status("ok")
@@ -134,7 +135,7 @@ def _transaction(context: JobContext, stack: ExitStack) -> tracing.Mark:
 
 
 def _report(job: GivenUp, **_: Any) -> None:
-    """Make the one event of a job, in the scopes of its attempt if the hook has seen that."""
+    """Create the single event for a dead letter, in the scopes of its attempt if the hook recorded them."""
     with tracing.harmless("a job that was given up has no event"), ExitStack() as stack:
         if job.scopes is None:
             stack.enter_context(sentry_sdk.isolation_scope()).set_new_propagation_context()
@@ -153,16 +154,19 @@ def _report(job: GivenUp, **_: Any) -> None:
 
 
 def _capture(error: BaseException) -> None:
-    """3.x takes an exception only once, but jobs can share one, such as that of a failed ``Future``."""
+    """Capture an exception, even a second time.
+
+    Version 3.x captures an exception only once, but jobs can share one, such as that of a failed ``Future``.
+    """
     marks = vars(error)
-    if marks.get("_reported_by_backwave"):  # otherwise the mark is the handler's, and its event counts
+    if marks.get("_reported_by_backwave"):  # otherwise the handler captured it, and that event is enough
         marks.pop("_handled_by_sentry", None)
     marks["_reported_by_backwave"] = True
     sentry_sdk.capture_exception(error)
 
 
 def _sifted(event: Any, hint: Any) -> Any:
-    """Drop an event that only repeats ``_report``, and take the variables out of this package's frames."""
+    """Drop log events that duplicate a dead letter's event, and strip locals from the package's frames."""
     record = hint.get("log_record")
     if record and record.name in _TELLERS and record.levelno >= logging.ERROR and reporting_attempt.get():
         return None
@@ -174,7 +178,7 @@ def _sifted(event: Any, hint: Any) -> Any:
     return event
 
 
-# With 1.x nothing is reported here, so its events from log lines must stay.
+# With SDK 1.x this module reports nothing, so the events from log lines must not be dropped.
 if hasattr(sentry_sdk, "isolation_scope"):
     given_up.connect(_report)
     sentry_sdk.scope.add_global_event_processor(_sifted)

@@ -13,7 +13,7 @@ from django_backwave.logs import get_logger
 
 logger = get_logger("tracing")
 
-#: Seconds after the enqueue for which a trace is taken to be open.
+#: Seconds after the enqueue for which its trace is assumed to be still open.
 OPEN_FOR = 600.0
 
 _BATCH = "trace-batch"
@@ -24,7 +24,7 @@ type Mark = Callable[[BaseException], None]
 
 @contextmanager
 def harmless(consequence: str) -> Iterator[None]:
-    """Log an error of the block, and go on: no trace is worth a job."""
+    """Log and suppress any error in the block, because a tracing problem must never fail a job."""
     try:
         yield
     except Exception:
@@ -33,9 +33,9 @@ def harmless(consequence: str) -> Iterator[None]:
 
 @contextmanager
 def attempt(context: JobContext, begin: Callable[[JobContext, ExitStack], Mark]) -> Iterator[None]:
-    """Surround a handler with what ``begin`` puts on the stack.
+    """Wrap a handler in the contexts that ``begin`` puts on the stack.
 
-    The stack never sees the handler's exception: a library would take a snooze for an error.
+    The stack never sees the handler's exception, because a tracing library would treat a snooze as an error.
     """
     stack, mark, failure = ExitStack(), None, None
     try:
@@ -63,7 +63,7 @@ def headers(name: str, parent: str | None) -> dict[str, Any]:
 
 
 def continues(context: JobContext) -> bool:
-    """Whether an attempt joins the trace of its enqueue. Others start their own, with a link."""
+    """Whether an attempt joins the trace of its enqueue. If not, it starts a new trace with a link."""
     job = context._claimed
     soon = (job.claimed_at - job.enqueued_at).total_seconds() < OPEN_FOR
     return soon and not job.failures and _BATCH not in context.headers

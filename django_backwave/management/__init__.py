@@ -1,1 +1,1 @@
-"""Django's management commands of this app."""
+"""The management commands, in ``commands/``, and their helpers."""

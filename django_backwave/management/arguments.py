@@ -1,4 +1,4 @@
-"""Parsers of command-line values, each with a message that names the value and the rule."""
+"""Parsers for command-line values. Each error message names the value and the rule it breaks."""
 
 import argparse
 import math
@@ -34,7 +34,7 @@ def whole(least: int, most: int) -> Callable[[str], int]:
 
 
 def seconds(least: float) -> Callable[[str], float]:
-    """Return a parser of durations in seconds, with a least one."""
+    """Return a parser of durations in seconds, with ``least`` as the minimum."""
     return number(least, LONGEST, "seconds")
 
 
@@ -44,7 +44,7 @@ def days(text: str) -> float:
 
 
 def number(least: float, most: float, unit: str) -> Callable[[str], float]:
-    """Return a parser of numbers of a unit between two bounds."""
+    """Return a parser of numbers between two bounds. ``unit`` appears in its messages."""
 
     def parse(text: str) -> float:
         try:
@@ -56,7 +56,7 @@ def number(least: float, most: float, unit: str) -> Callable[[str], float]:
                 f"must be a number of {unit} between {least:,g} and {most:,}, got {text!r}."
             )
         if warning := misread_warning(text, unit):
-            sys.stderr.write(f"Warning: {warning}\n")  # where argparse writes: the log may be elsewhere
+            sys.stderr.write(f"Warning: {warning}\n")  # like argparse, because the log may go elsewhere
         return value
 
     return parse
@@ -74,10 +74,10 @@ def queues(given: Iterable[str] | None, option: str) -> list[str]:
 
 
 def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
-    """Return the queues that these values name, each once, and warn about doubtful ones.
+    """Return the queue names in these option values without duplicates, and warn about suspicious ones.
 
-    A value names the queues between its commas, cleaned, and the queue of exactly that name. That one counts
-    even if it is unknown, because its first job may come later.
+    A value names each of its cleaned, comma-separated parts, and also the queue with exactly the whole value
+    as its name. That queue is included even if it is unknown, because its first job may come later.
     """
     known = known_queues(using) if typed else ()
     found: list[str] = []

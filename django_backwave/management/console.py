@@ -1,4 +1,4 @@
-"""Where the lines of a worker go, and how they look, as far as the project's ``LOGGING`` doesn't say."""
+"""The default destination and format of a worker's log lines, unless the project's ``LOGGING`` sets them."""
 
 import io
 import logging
@@ -26,7 +26,7 @@ _FIELD = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S*)')
 
 
 class Plain(logging.Formatter):
-    """Lines for programs to read. Those of a handler name its job."""
+    """Formats machine-readable lines. Lines that a job's handler logs include the job's id and name."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
         """Return the line without its traceback."""
@@ -38,7 +38,7 @@ class Plain(logging.Formatter):
 
 
 class Readable(logging.Formatter):
-    """Lines for a developer's terminal."""
+    """Formats short, coloured lines for a developer's terminal."""
 
     def __init__(self, style: Style) -> None:
         super().__init__()
@@ -69,51 +69,58 @@ def _in_words(action: str, fields: dict[str, object]) -> str:
     text = action.replace("_", " ")
     if action == "attempt_ended":
         text = f"{str(fields['outcome']).replace('_', ' ')} after {duration(float(str(fields['seconds'])))}"
-        left_out |= {"outcome", "seconds", "queue", *(["attempt"] if fields["attempt"] == "1" else [])}
+        left_out |= {"outcome", "seconds", "queue"}
+        if fields["attempt"] == "1":
+            left_out.add("attempt")
     shown = (f"{key} {str(value).strip('"')}" for key, value in fields.items() if key not in left_out)
     return ", ".join([text, *shown])
 
 
-def log_to_console(verbosity: int, style: Style, *, celerys: Collection[logging.Handler] = ()) -> None:
-    """Show our lines and those of handlers on stderr, unless the project has set up a place for them.
+def log_to_console(
+    verbosity: int, style: Style, *, celery_handlers: Collection[logging.Handler] = ()
+) -> None:
+    """Send the log lines of the package and of jobs to stderr, unless the project has configured logging.
 
-    ``celerys``: the handlers that Celery has just put on the root logger.
+    ``celery_handlers`` are the log handlers that Celery has just added to the root logger.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)  # or a pipe gets nothing of print() before the exit
-    is_read = settings.DEBUG and sys.stderr is not None and sys.stderr.isatty()
-    formatter = Readable(style) if is_read else Plain()
+        sys.stdout.reconfigure(line_buffering=True)  # otherwise print() reaches a pipe only at exit
+    is_terminal = settings.DEBUG and sys.stderr is not None and sys.stderr.isatty()
+    formatter = Readable(style) if is_terminal else Plain()
     if _OURS.level == logging.NOTSET:
         _OURS.setLevel({0: logging.ERROR, 1: logging.INFO}.get(verbosity, logging.DEBUG))
     if settings.DEBUG:
-        _leave_out_djangos_lines(celerys)
-    if not _OURS.hasHandlers() or (is_read and celerys and not _OURS.handlers):
+        _leave_out_djangos_lines(celery_handlers)
+    if not _OURS.hasHandlers() or (is_terminal and celery_handlers and not _OURS.handlers):
         _OURS.addHandler(handler := logging.StreamHandler())
         handler.setFormatter(formatter)
-        for each in celerys:
+        for each in celery_handlers:
             each.addFilter(_is_not_ours)
     if (last := logging.lastResort) is not None and last.formatter is None:
         last.setFormatter(formatter)
         last.setLevel(logging.INFO)
-    for each in celerys:
+    for each in celery_handlers:
         each.addFilter(_is_for_celerys_format)
     capture.before_handlers[:] = [] if logging.root.handlers else [partial(_adopt_basic_config, formatter)]
 
 
-def _leave_out_djangos_lines(celerys: Collection[logging.Handler]) -> None:
-    """In development Django prints each start and end of a task, and our own line says the same."""
+def _leave_out_djangos_lines(celery_handlers: Collection[logging.Handler]) -> None:
+    """Hide Django's development log lines about a task's start and end. They duplicate the worker's lines."""
     named = (settings.LOGGING or {}).get("loggers", {})
     if tasks_logger.name not in named:
         default = [] if "django" in named else logging.getLogger("django").handlers
         consoles = [
             each for each in default if any(isinstance(one, RequireDebugTrue) for one in each.filters)
         ]
-        for handler in (*consoles, *celerys):
+        for handler in (*consoles, *celery_handlers):
             handler.addFilter(lambda record: record.name != tasks_logger.name)
 
 
 def _adopt_basic_config(formatter: logging.Formatter) -> None:
-    """``logging.warning()`` gives a bare root logger a handler, whose lines would not name their jobs."""
+    """Set the formatter on the default handler that ``logging.warning()`` adds to a bare root logger.
+
+    Otherwise that handler's lines wouldn't name their jobs.
+    """
     for handler in logging.root.handlers[:1]:
         is_console = getattr(handler, "stream", None) is sys.stderr and handler.formatter is not formatter
         if is_console and handler.format(record := logging.makeLogRecord({})) == _basic(record):
@@ -130,12 +137,15 @@ def _is_ours(record: logging.LogRecord) -> bool:
 
 
 def _is_not_ours(record: logging.LogRecord) -> bool:
-    """Keep our lines from a second handler on the same console."""
+    """Filter out the package's records, so that a second handler doesn't print them on the same console."""
     return not _is_ours(record)
 
 
 def _is_for_celerys_format(record: logging.LogRecord) -> bool:
-    """Print the lines of a job that is no Celery task here, because Celery's format would not name it."""
+    """Whether Celery's handler should print a record.
+
+    Celery's format wouldn't name a job that is no Celery task, so this function prints such records itself.
+    """
     job = running.get()[0]
     if job is None or job.schema == celery.SCHEMA or _is_ours(record) or logging.lastResort is None:
         return True

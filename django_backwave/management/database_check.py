@@ -25,14 +25,14 @@ from django_backwave.worker.database.sessions import LONGEST_STATEMENT, own_conn
 
 logger = get_logger("worker")
 
-#: Seconds between two tries to start on a full server.
+#: Seconds between attempts to start while the server has no free connection.
 TRY_EVERY = 1.0
 
 
 def usable_database(alias: str | None) -> str:
-    """Return the alias given, or that of the jobs' database, once it is known to have our tables.
+    """Return ``alias``, or by default the jobs' database, after checking that it has the package's tables.
 
-    Raises CommandError, with the remedy, for an unknown alias, a server out of reach, missing tables.
+    Raises CommandError with a remedy if the alias is unknown, the server unreachable, or a table missing.
     """
     using = alias or jobs_database()
     if using not in connections:
@@ -46,23 +46,23 @@ def usable_database(alias: str | None) -> str:
 
 
 def wait_for_database(alias: str | None) -> None:
-    """Return when the database can be reached and has our tables, and say meanwhile what it lacks."""
-    using, said = alias or jobs_database(), ""
-    while using in connections:  # no wait mends a wrong alias
+    """Block until the database is reachable and has the package's tables. Prints each new error meanwhile."""
+    using, last_error = alias or jobs_database(), ""
+    while using in connections:  # waiting can't fix an unknown alias
         try:
             usable_database(using)
             return
         except (CommandError, DatabaseError) as error:
-            if str(error) != said:
-                said = str(error)
-                sys.stderr.write(f"{said}\nWaiting for the database.\n")
+            if str(error) != last_error:
+                last_error = str(error)
+                sys.stderr.write(f"{last_error}\nWaiting for the database.\n")
         connections[using].close()
         time.sleep(1)
 
 
 def when_there_is_room[T](start: Callable[[], T], *, within: float) -> T:
-    """Call a part of a worker's start, again and again while the server is full, for so many seconds."""
-    connect_retry.install()  # which notices a full pooler
+    """Call a startup step, and retry for ``within`` seconds while the server has no free connection."""
+    connect_retry.install()  # this also detects a full pooler
     end, has_logged = clock.monotonic() + within, False
     while True:
         try:
@@ -81,12 +81,12 @@ def when_there_is_room[T](start: Callable[[], T], *, within: float) -> T:
 
 
 def workers_database(alias: str | None) -> str:
-    """Do what ``usable_database`` does, and make sure that a worker's own connections can work there."""
+    """Like ``require_usable_database``, but also check the tables on a connection like the worker's own."""
     using = usable_database(alias)
     sqlite_memory.wait_for_tables()
     if not connections[using].in_atomic_block:
         connections[using].close()
-    # Use a new thread, as the worker does: it doesn't inherit this thread's schema.
+    # Use a new thread, as the worker does, because a new thread doesn't inherit this thread's schema.
     with _reaching(using), ThreadPoolExecutor(1) as thread:
         lacking = thread.submit(_own_gaps, using).result()
     if lacking:
@@ -118,23 +118,24 @@ def _reaching(using: str) -> Iterator[None]:
 
 
 def handlers_database(using: str, *, name: str) -> str:
-    """Return the alias by which the project's code knows the database that an alias leads to.
+    """Return the alias under which handlers reach the worker's database ``using``.
 
-    That of the jobs' database, if both are one: a handler writes by it, so its transactions are there. Else
-    the alias itself. ``name``: a worker's name to find it out by. Raises CommandError if it cannot be asked.
+    If ``using`` and the jobs' database are the same database, return the jobs' alias, because handlers write
+    and open transactions through that one. Otherwise return ``using``. The worker's ``name`` serves to test
+    whether they are the same. Raises CommandError if the jobs' database is unreachable.
     """
-    code = jobs_database()
-    if code == using:
+    jobs_alias = jobs_database()
+    if jobs_alias == using:
         return using
     try:
-        there = code in connections and not gaps(using=code)
-        return code if there and is_one_database(using, code, name=name) else using
+        has_tables = jobs_alias in connections and not gaps(using=jobs_alias)
+        return jobs_alias if has_tables and is_one_database(using, jobs_alias, name=name) else using
     except DatabaseError as error:
         raise CommandError(
-            f"Handlers use database {code!r}, which cannot be reached: {one_line(error)}"
+            f"Handlers use database {jobs_alias!r}, which cannot be reached: {one_line(error)}"
         ) from error
 
 
 def other_databases(given: str | None) -> list[str]:
-    """Return the databases that are judged besides the jobs' own, unless ``--database`` names one."""
+    """Return the databases to check besides the jobs' database. With ``--database`` there are none."""
     return [] if given else watched()[1:]

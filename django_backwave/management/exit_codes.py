@@ -1,4 +1,4 @@
-"""Commands that answer by their exit code."""
+"""The base class of commands whose exit code is their result."""
 
 from typing import Any
 
@@ -6,9 +6,9 @@ from django_backwave.management.safe_output import EscapingCommand
 
 
 class AnsweringCommand(EscapingCommand):
-    """Skips the system checks: they would exit with 1, which means something else here."""
+    """Skips the system checks, because a failed check would exit with 1, which has another meaning here."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Do what any command does, without the system checks."""
+        """Execute the command without the system checks."""
         options["skip_checks"] = True
         return super().execute(*args, **options)

@@ -1,4 +1,4 @@
-"""What the commands share that run until they are stopped."""
+"""Helpers shared by the commands that run until they are stopped."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from django.core.management.base import CommandError
 from django_backwave import system
 from django_backwave.worker.processes import memory
 
-#: A bound that only a slip of the hand exceeds.
+#: An upper bound that only catches typos.
 MOST_MEGABYTES = 2**20
 
 
@@ -21,7 +21,7 @@ def try_heartbeat_file(path: Path | None) -> None:
 
 
 def enough_memory(megabytes: int | None) -> int | None:
-    """Return the limit in bytes; CommandError if the process has reached it already."""
+    """Convert ``--max-memory`` to bytes. Raises CommandError if the process already uses that much."""
     if megabytes is None:
         return None
     now = system.resident() / memory.MEGABYTE

@@ -1,4 +1,4 @@
-"""The values of the enum members that a job's key may be made of, and what a change of them breaks."""
+"""Lists the values of the enum members that a job's key may contain, and finds breaking changes to them."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Set
@@ -14,7 +14,7 @@ from django_backwave.client.arguments.declared_classes import Declared
 from django_backwave.client.arguments.type_hints import Hint, hints_of
 from django_backwave.client.jobs import BackWaveTask
 
-#: The value of each member as text, by a name such as ``Colour.RED``.
+#: Maps a member's name, such as ``Colour.RED``, to its value as a string.
 type Members = dict[str, str]
 
 
@@ -28,7 +28,10 @@ def members_of(task: BackWaveTask) -> Members:
 
 
 def _enums(task: BackWaveTask) -> list[type[Enum]]:
-    """A key function sees all arguments at any depth; a format sees only those that it names."""
+    """Return the enum classes whose members can reach a job's key.
+
+    A key function sees all arguments at any depth. A key format sees only the arguments that it names.
+    """
     match task.key:
         case keys.KeyFunction():
             names, types = list(registry.signature(task).parameters), list(task.types)
@@ -40,13 +43,13 @@ def _enums(task: BackWaveTask) -> list[type[Enum]]:
     defaults = [parameters[name].default for name in names if name in parameters]
     types += _classes_in(defaults)
     found, hints = Declared(), hints_of(unwrap(task.func))
-    # Exactly, because choices count by their value too.
+    # ``exact`` includes Django's choices, because a key uses their values too.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
     return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
 
 
 def _classes_in(values: Iterable[Any]) -> Iterator[type]:
-    """Yield the enums of the members among default values, at any depth."""
+    """Yield the class of each enum member in these default values, at any depth."""
     for value in values:
         if isinstance(value, Enum):
             yield type(value)
@@ -57,7 +60,7 @@ def _classes_in(values: Iterable[Any]) -> Iterator[type]:
 
 
 def _text(value: Any) -> str:
-    """Return a text that is the same in every process, which a set's order and many a repr are not."""
+    """Return a string that is the same in every process, unlike a set's order or many reprs."""
     match value := keys.spelled(value):
         case None | str() | int() | float() | bytes():
             return repr(value)
@@ -74,10 +77,10 @@ def _text(value: Any) -> str:
 
 
 def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
-    """Yield a line for each member that has another value, or that is gone and not plainly renamed."""
+    """Yield a line for each member whose value has changed, or that is gone and not clearly renamed."""
     known, kept = Counter(map(_class_of, before)), set(map(_class_of, after))
     for name, old in sorted(before.items()):
-        # A class that is gone may have been renamed, so then each new class counts as it.
+        # A class that is gone may have been renamed, so compare with every new class.
         kinds = {_class_of(name)} & kept or kept - known.keys()
         members = {other: value for other, value in after.items() if _class_of(other) in kinds}
         own = name.rpartition(".")[2]
@@ -88,7 +91,7 @@ def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
                 "Enqueues will not find the existing generations, so their work may be done twice. Keep the "
                 "old value; with auto(), add new members at the end."
             )
-        # Beside a new member, a renamed one can't be told from one that has lost its value to that.
+        # If a member was also added, a rename looks the same as the new member taking over the old value.
         elif not values and (old not in members.values() or len(members) > known[_class_of(name)]):
             yield (
                 f"{name} is gone, and its value {old} may be gone too, or mean something else. Then enqueues "

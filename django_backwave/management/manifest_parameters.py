@@ -1,4 +1,4 @@
-"""What the parameters of a job take besides JSON, as a manifest lists it, and what a change of it breaks."""
+"""Lists the non-JSON types that a job's parameters accept, and finds breaking changes to them."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from django_backwave.client.arguments import coercion, objects, scalars
 from django_backwave.client.jobs import BackWaveTask
 
-#: The kinds of values of each parameter that takes anything else than JSON.
+#: The names of the accepted types, for each parameter that accepts anything other than JSON.
 type Takes = dict[str, list[str]]
 
 _JSON = "JSON"
@@ -14,12 +14,12 @@ _JSON = "JSON"
 #: Precedes a model's label.
 _ROW = "row of "
 
-#: Stands among the kinds if no primary key can stand for a row.
+#: Added to the types if the handler is decorated, because then a primary key can't stand for a row.
 _DECORATED = "(decorated)"
 
 
 def takes_of(task: BackWaveTask) -> Takes:
-    """Return what a job's annotations say that its stored calls have."""
+    """Return the types that a job's stored calls can contain, according to its annotations."""
     shapes = {} if task.json_only else coercion.shapes_of(task)
     kinds = {name: {_name(task, each) for each in shapes[name].all_kinds(with_keys=False)} for name in shapes}
     more = [] if coercion.reads_rows(task) else [_DECORATED]
@@ -36,7 +36,7 @@ def _name(task: BackWaveTask, kind: Any) -> str:
 
 
 def breaches_of_parameters(before: Takes, after: Takes, names: set[str]) -> Iterator[str]:
-    """Yield each of these parameters for which stored calls may bring what the handler no longer expects."""
+    """Yield a line per parameter in ``names`` whose stored values the handler may no longer accept."""
     for name in sorted(names):
         olds, news = before.get(name, [_JSON]), after.get(name, [_JSON])
         reads_row = len(news) == 1 and news[0].startswith(_ROW)  # from a stored primary key

@@ -1,4 +1,4 @@
-"""The classes that a job declares, as a manifest lists them, and what a change of them breaks."""
+"""Lists the classes that a job declares, and finds breaking changes to them."""
 
 from collections.abc import Iterator
 from enum import Enum, Flag
@@ -16,12 +16,12 @@ _OPTIONAL = "=..."
 #: Precedes the name of a member of an enum.
 _MEMBER = "."
 
-#: Stands among the members of flags, because stored calls may have several of them, or none.
+#: Added to the members of a ``Flag``, because stored calls may combine several members, or have none.
 _FLAGS = ".|"
 
 
 def types_of(task: BackWaveTask) -> Types:
-    """Return what stored calls of a job may depend on in its classes."""
+    """Return the members or fields of a job's declared classes, on which stored calls may depend."""
     classes = {} if task.json_only else declared_by(task).classes
     return {
         name: sorted({part for kind in kinds for part in _parts(kind)}) for name, kinds in classes.items()

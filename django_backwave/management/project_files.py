@@ -1,4 +1,4 @@
-"""Finds the modules that the project could import, for ``--reload``. That happens each second."""
+"""Finds the modules that the project could import. ``--reload`` runs this search every second."""
 
 import os
 import re
@@ -11,18 +11,18 @@ from pathlib import Path
 
 from django.conf import settings
 
-#: A search ends after so many folders in a row without a module. A namespace package need not have one.
+#: The search stops after this many nested folders without a module. A namespace package may have none.
 MOST_BARE = 2
 
-#: A folder with more entries holds data, unless it is a regular package.
+#: A folder with more entries is assumed to hold data, unless it is a regular package.
 MOST_ENTRIES = 300
 
-#: No import reaches an editor's ``.#jobs.py``, or ``jobs copy.py``.
+#: Matches importable file names, and so not an editor's ``.#jobs.py``, or ``jobs copy.py``.
 _MODULE = re.compile(r"\w+\.py")
 
 
 def own_folders(imported: Iterable[Path]) -> set[Path]:
-    """Return the folders of these modules and the first of Python's path, except those of installed code."""
+    """Return the folders of these modules, and ``sys.path[0]``. Folders of installed code are excluded."""
     folders = {*(file.parent for file in imported if file.is_absolute()), *map(Path, sys.path[:1])}
     standard = Path(sysconfig.get_path("stdlib")).resolve()
     return {
@@ -49,7 +49,7 @@ def modules_in(folders: Iterable[Path]) -> Iterator[Path]:
 
 
 def _entries(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:
-    """Return what a folder holds, or nothing for a virtual environment or a heap of data."""
+    """Return a folder's entries, or nothing for a virtual environment or a large data folder."""
     with suppress(OSError), os.scandir(folder) as found:
         if is_code or (folder / "__init__.py").exists():
             return list(found)
@@ -60,5 +60,5 @@ def _entries(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:
 
 
 def _can_be_package(entry: os.DirEntry[str]) -> bool:
-    is_named_so = entry.name.isidentifier() and entry.name not in ("__pycache__", "node_modules")
-    return is_named_so and entry.is_dir(follow_symlinks=False)
+    has_valid_name = entry.name.isidentifier() and entry.name not in ("__pycache__", "node_modules")
+    return has_valid_name and entry.is_dir(follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""The commands' ``--reload``: Django's reloader, made to outlive mistakes in the code."""
+"""Implements ``--reload``: Django's autoreloader, extended to survive errors in the project's code."""
 
 import os
 import signal
@@ -26,16 +26,16 @@ from django_backwave.worker.processes.environment import starting_environment
 from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.startup_context import StartupContext
 
-#: The exit code at which the watched process is started again.
+#: The exit code that makes the reloader restart the watched process.
 START_AGAIN = 3
 
-#: Seconds that a handler may go on when code has changed, before it is told to stop.
+#: Seconds that a handler may keep running after a code change, before it is told to stop.
 RELOAD_TIMEOUT = 2.0
 
-#: Seconds that the watched process has to end at a stop; more than its supervisor takes at most.
+#: Seconds that the watched process gets to exit after a stop. This exceeds its supervisor's maximum.
 STOP_TIMEOUT = 30.0
 
-#: Seconds between two looks at the watched process and the companions.
+#: Seconds between polls of the watched process and the companions.
 LOOK_EVERY = 0.1
 
 _PID = "BACKWAVE_RELOADER"
@@ -57,12 +57,12 @@ def reloading(
 
 
 def reloader_pid() -> int:
-    """Return the process that has started this watched one. It may have died since."""
+    """Return the pid of the reloader that started this watched process. The reloader may have died since."""
     return int(os.environ.get(_PID) or os.getppid())
 
 
 def cache_no_templates() -> None:
-    """Make this process read a template at each use. Django empties the cache only where it watches."""
+    """Turn off template caching in this process. Django clears its cache only in the watching process."""
     cached.Loader.get_template = base.Loader.get_template  # type: ignore[method-assign]
 
 
@@ -79,7 +79,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
             _start_again_when_mended(error, started)
 
     def end(*_: object) -> None:
-        """Only once, or the parent's SIGTERM after Ctrl-C would cut ``stop`` short."""
+        """Exit only once. Otherwise the parent's SIGTERM after Ctrl-C would interrupt ``stop``."""
         nonlocal is_ending
         if not is_ending:
             is_ending = True
@@ -101,9 +101,9 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
 
 
 def _restart_until_stopped(companions: Companions) -> int:
-    """Start the watched process again and again, also after an error in the models or the settings.
+    """Restart the watched process whenever it asks, and also after an error in the models or the settings.
 
-    Django survives those only for ``runserver``: any other command exits with 1 before it watches a file.
+    Django survives such errors only for ``runserver``. Any other command exits with 1 before watching a file.
     """
     arguments = autoreload.get_child_arguments()
     environment = starting_environment() | {autoreload.DJANGO_AUTORELOAD_ENV: "true", _PID: str(os.getpid())}
@@ -131,7 +131,7 @@ def _restart_until_stopped(companions: Companions) -> int:
 
 
 def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
-    """Stop all and wait, so that the shell's prompt comes last."""
+    """Stop the watched process and the companions, and wait, so that the shell's prompt comes last."""
     system.pass_on_stop(process, was_signalled=asked)
     companions.stop(asked=asked)
     while companions.are_running:
@@ -143,7 +143,10 @@ def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bo
 
 
 def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
-    """Show an error and wait. Django would watch only the imported modules and the one at fault."""
+    """Print an error, wait for a code change, and exit for a restart.
+
+    Django alone would watch only the imported modules and the module at fault.
+    """
     cause = error.__cause__ if isinstance(error, ImportError) and error.__cause__ else error
     if isinstance(cause, CommandError):
         sys.stderr.write(f"CommandError: {cause}\n")
@@ -154,7 +157,7 @@ def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
 
 
 def _wait_for_change(started: float, *further: str, unless: Callable[[], bool] = lambda: False) -> None:
-    """Return when the project's code has changed, at once if that happened during the failed start."""
+    """Block until the project's code changes. Return immediately if it changed during the failed start."""
     own = own_folders([*_listed(autoreload.iter_all_python_module_files), *map(Path, further)])
     before, now = _times_in(own), time.time()
     if unless() or any(started < changed <= now for changed in before.values()):
@@ -165,7 +168,7 @@ def _wait_for_change(started: float, *further: str, unless: Callable[[], bool] =
 
 
 def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
-    """Return when modules were changed, also those that nobody has imported: one of them may be missing."""
+    """Return the mtime of every module, imported or not, because the fix may be to add a missing module."""
     times = {}
     for file in modules_in(folders):
         with suppress(OSError):
@@ -174,13 +177,13 @@ def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
 
 
 def _watch_all_modules(sender: Any, **_: Any) -> None:
-    """Also those that this process has not imported, because a handler in another one may."""
+    """Make the reloader also watch unimported modules, because a handler in another process may use them."""
     imported, own = sender.watched_files, own_folders(_listed(autoreload.iter_all_python_module_files))
     at_start = set(modules_in(own))
 
     def watched_files(**given: Any) -> list[Path]:
         modules = set(modules_in(own))
-        for new in modules - at_start:  # Django overlooks it, but it may be an app's first jobs.py
+        for new in modules - at_start:  # Django ignores new files, but this may be an app's first jobs.py
             autoreload.trigger_reload(str(new))
         return [*_listed(partial(imported, **given)), *modules]
 
@@ -188,15 +191,15 @@ def _watch_all_modules(sender: Any, **_: Any) -> None:
 
 
 def _restart_for_translations(file_path: Path, **_: Any) -> None:
-    """Django would only empty the cache of this process."""
+    """Restart when a translation file changes. Django would only clear the cache of this process."""
     if file_path.suffix == ".mo":
         autoreload.trigger_reload(str(file_path))
 
 
 def _listed(files: Callable[[], Iterable[Path]]) -> list[Path]:
-    """List the modules' files, again if a module leaves ``sys.modules`` meanwhile.
+    """List the modules' files, and retry if a module leaves ``sys.modules`` meanwhile.
 
-    An import that fails in another thread does that, and Django's reloader would end with KeyError.
+    That happens when an import fails in another thread, and would end Django's reloader with a KeyError.
     """
     for _ in range(5):
         with suppress(KeyError):

@@ -1,6 +1,6 @@
-"""The base of all our commands: no text makes one fail, whatever its output's encoding.
+"""The base class of all commands. It keeps an unencodable character in the output from failing a command.
 
-On Windows a pipe or a file has a code page, such as cp1252, and elsewhere an old locale has the same effect.
+On Windows, a pipe or a file has a code page such as cp1252. Elsewhere, a legacy locale has the same effect.
 """
 
 import codecs
@@ -16,26 +16,26 @@ _ESCAPE = "backslashreplace"
 
 
 class EscapingCommand(BaseCommand):
-    """Prints an escape for each character that its output lacks, as Python does on standard error."""
+    """Escapes each character that the output's encoding lacks, as Python does on standard error."""
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Escape until the process ends, so also in ``--help`` and in what handlers print."""
+        """Turn on escaping for the whole process, including ``--help`` and whatever handlers print."""
         _set_errors(sys.stdout, _ESCAPE)
         super().run_from_argv(argv)
 
     def print_help(self, prog_name: str, subcommand: str) -> None:
-        """Answer ``manage.py help``."""
+        """Print the text for ``manage.py help``, with escaping."""
         with _escaping(sys.stdout):
             super().print_help(prog_name, subcommand)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Escape under ``call_command`` too, but leave the caller's files as they were."""
+        """Escape under ``call_command`` too, and restore the caller's streams afterwards."""
         with _escaping(options.get("stdout") or sys.stdout), _escaping(options.get("stderr")):
             return super().execute(*args, **options)
 
     @property
     def prints_utf8(self) -> bool:
-        """Whether JSON may have other characters than ASCII."""
+        """Whether stdout is UTF-8, so that JSON output may contain non-ASCII characters."""
         return codecs.lookup(getattr(self.stdout, "encoding", None) or "utf-8").name == "utf-8"
 
 
@@ -51,5 +51,5 @@ def _escaping(stream: object) -> Iterator[None]:
 
 def _set_errors(stream: object, errors: str | None) -> None:
     if isinstance(stream, io.TextIOWrapper) and stream.errors != errors:
-        with suppress(OSError, ValueError):  # it is closed, or has been read from
+        with suppress(OSError, ValueError):  # the stream is closed, or has been read from
             stream.reconfigure(errors=errors)

@@ -27,7 +27,7 @@ def add_option(parser: CommandParser, what: str) -> None:
 
 
 def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
-    """Return the aliases that ``--shard`` names. ``all`` includes the usual database, which has jobs too."""
+    """Return the aliases that ``--shard`` names. ``all`` includes the default jobs' database too."""
     if not typed:
         return []
     try:
@@ -47,17 +47,17 @@ def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str
 
 
 def checked_databases() -> list[str] | None:
-    """Return ``databases`` for the system checks: none with shards, because one of them may be away.
+    """Return ``databases`` for the system checks. With shards it is empty, because one may be unreachable.
 
-    Since Django 6.1, the checks of models connect to each MariaDB or MySQL alias unless they are told so.
+    Since Django 6.1, the model checks connect to each MariaDB or MySQL alias unless ``databases`` is given.
     """
-    with suppress(ImproperlyConfigured):  # the checks say so
+    with suppress(ImproperlyConfigured):  # the system checks report that error
         return [] if conf.shards() else None
     return None
 
 
 class ShardSafeCommand(EscapingCommand):
-    """Starts although a shard is away."""
+    """A command that starts even if a shard is unreachable."""
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Run the system checks."""
@@ -66,7 +66,7 @@ class ShardSafeCommand(EscapingCommand):
 
 
 class ShardedCommand(ShardSafeCommand):
-    """Works on one database, or on each that ``--shard`` names; it then exits with the worst code."""
+    """Runs on one database, or on each shard in ``--shard``, and then exits with the highest exit code."""
 
     #: The exit code if a database can't be used.
     unusable = 1
@@ -82,13 +82,13 @@ class ShardedCommand(ShardSafeCommand):
         raise NotImplementedError
 
     def handle(self, **options: Any) -> None:
-        """Run, print, and tell by the exit code."""
+        """Run on each database, print the JSON if requested, and exit with the highest code."""
         if aliases := named(options["shards"], returncode=self.unusable):
             if options["database"]:
                 raise CommandError("Give --shard or --database, and not both.", returncode=self.unusable)
-            ends = {alias: self._run_on(alias, options) for alias in aliases}
-            code = max(code for code, _ in ends.values())
-            content = {"exit_code": code, "shards": {alias: its for alias, (_, its) in ends.items()}}
+            results = {alias: self._run_on(alias, options) for alias in aliases}
+            code = max(code for code, _ in results.values())
+            content = {"exit_code": code, "shards": {alias: data for alias, (_, data) in results.items()}}
         else:
             code, content = self.run(**options)
         if options.get("json"):
@@ -102,10 +102,6 @@ class ShardedCommand(ShardSafeCommand):
         try:
             with shards.in_database(alias):
                 return self.run(**options | {"database": alias})
-        except (
-            CommandError,
-            DatabaseError,
-            InterfaceError,
-        ) as error:  # the other shards still get their turn
+        except (CommandError, DatabaseError, InterfaceError) as error:  # continue with the other shards
             self.stderr.write(f"{alias}: {one_line(error)}")
             return self.unusable, {"error": one_line(error)}

@@ -1,4 +1,4 @@
-"""The numbers of ``backwave_status``, under the keys of its JSON."""
+"""Collects the data that ``backwave_status`` shows, in the structure of its JSON output."""
 
 from dataclasses import asdict
 from typing import Any
@@ -15,51 +15,51 @@ from django_backwave.monitoring.findings import schedules_of
 from django_backwave.monitoring.reads import limits
 from django_backwave.monitoring.reads.metrics import Figures
 
-#: The longest lanes that are listed.
+#: The number of lanes that are listed, the longest first.
 MOST_LANES = 20
 
 
-def numbers(figures: Figures) -> dict[str, Any]:
-    """Return all but the problems. Jobs that succeeded or were cancelled are not counted."""
-    using, at = figures.using, figures.at
-    queues = [_queue(queue, figures) for queue in sorted(figures.queues(()))]
-    dead_counted = not any(counts.more for counts in figures.dead.values())
-    any_dead = any(figures.dead_in(queue, state) for queue in bridge.QUEUES for state in GIVEN_UP)
-    lanes = limits.waiting(using=using)[:MOST_LANES] if figures.limited_queues else []
+def numbers(metrics: Figures) -> dict[str, Any]:
+    """Return the status without warnings and problems. Succeeded and cancelled jobs are not counted."""
+    using, at = metrics.using, metrics.at
+    queues = [_queue(queue, metrics) for queue in sorted(metrics.queues(()))]
+    dead_counted = not any(counts.more for counts in metrics.dead.values())
+    any_dead = any(metrics.dead_in(queue, state) for queue in bridge.QUEUES for state in GIVEN_UP)
+    lanes = limits.waiting(using=using)[:MOST_LANES] if metrics.limited_queues else []
     return {
         "at": at,
         "queues": [each for each in queues if _has_jobs(each)],
-        "workers": [_worker(each, figures) for each in sorted(figures.workers, key=lambda each: each.name)],
+        "workers": [_worker(each, metrics) for each in sorted(metrics.workers, key=lambda each: each.name)],
         "consumers": [
-            {"name": each.name, "queues": each.broker_queues, "seen_ago": _ago(each.seen_at, figures)}
-            for each in figures.consumers
+            {"name": each.name, "queues": each.broker_queues, "seen_ago": _ago(each.seen_at, metrics)}
+            for each in metrics.consumers
         ],
         "unserved_queues": sorted(
-            str(each.queue) for each in rules.found(figures, ("unserved", "unserved-lane"))
+            str(each.queue) for each in rules.found(metrics, ("unserved", "unserved-lane"))
         ),
-        "unserved_names": sorted({each.subject for each in rules.found(figures, ["unserved-name"])}),
-        "paused_queues": sorted(figures.paused.queues),
-        "paused_names": sorted(figures.paused.names),
+        "unserved_names": sorted({each.subject for each in rules.found(metrics, ["unserved-name"])}),
+        "paused_queues": sorted(metrics.paused.queues),
+        "paused_names": sorted(metrics.paused.names),
         "dead_counted": dead_counted,
         "lanes": [asdict(each) for each in limits.statuses(lanes, at, using=using)],
-        "lane_waits": [asdict(each) for each in figures.lane_waits],
-        "messages": asdict(messages.status(figures.workers, at, any_dead=any_dead, using=using)),
-        "schedules": [_schedule(each) for each in schedules_of(figures)],
+        "lane_waits": [asdict(each) for each in metrics.lane_waits],
+        "messages": asdict(messages.status(metrics.workers, at, any_dead=any_dead, using=using)),
+        "schedules": [_schedule(each) for each in schedules_of(metrics)],
     }
 
 
-def _queue(queue: str, figures: Figures) -> dict[str, Any]:
-    backlog = figures.backlog(queue)
+def _queue(queue: str, metrics: Figures) -> dict[str, Any]:
+    backlog = metrics.backlog(queue)
     counts = {"ready": backlog.due + backlog.later, "due": backlog.due}
-    dead = {state.name.lower(): figures.dead_in(queue, state) for state in sorted(GIVEN_UP)}
+    dead = {state.name.lower(): metrics.dead_in(queue, state) for state in sorted(GIVEN_UP)}
     return {
         "queue": queue,
         **{name: number.value for name, number in counts.items()},
-        "oldest_due_age": figures.ages_with_paused.get(queue),
-        "running": figures.running[queue],
+        "oldest_due_age": metrics.ages_with_paused.get(queue),
+        "running": metrics.running[queue],
         "waiting": (backlog.limited + backlog.after).value,
         "held": backlog.held.value,
-        # A part of them would show 0 for a queue that has thousands.
+        # Report an incomplete count as None, because it could show 0 for a queue that has thousands.
         **{name: None if number.more else number.value for name, number in dead.items()},
         "at_least": [name for name, number in counts.items() if number.more],
     }
@@ -69,19 +69,19 @@ def _has_jobs(queue: dict[str, Any]) -> bool:
     return any(queue[name] for name in ("ready", "running", "waiting", "dead_lettered", "quarantined"))
 
 
-def _worker(worker: Worker, figures: Figures) -> dict[str, Any]:
+def _worker(worker: Worker, metrics: Figures) -> dict[str, Any]:
     return {
         "name": worker.name,
         "queues": worker.queues,
         "excluded_queues": worker.excluded_queues or [],
         "names": worker.names,
         "concurrency": worker.concurrency,
-        "seen_ago": _ago(worker.seen_at, figures),
+        "seen_ago": _ago(worker.seen_at, metrics),
     }
 
 
-def _ago(instant: Any, figures: Figures) -> float:
-    return max(0.0, seconds_between(instant, figures.at))
+def _ago(timestamp: Any, metrics: Figures) -> float:
+    return max(0.0, seconds_between(timestamp, metrics.at))
 
 
 def _schedule(status: Status) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Turns the text of ``--with`` into a command line."""
+"""Turns the value of ``--with`` into a command line."""
 
 import os
 import re
@@ -18,7 +18,7 @@ _FOR_A_SHELL = re.compile(r"[|&;<>`]+|\$\w*")
 
 
 def companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
-    """Return the program that a text names: a management command, or else a file. Raises CommandError."""
+    """Return the program that ``text`` names: a management command or an executable. Raises CommandError."""
     name, *arguments = words = _words(text)
     if "runserver" in words and "--noreload" not in words and not reloads:
         advice = "runserver restarts when code changes, but the workers keep the old code. Add --reload."
@@ -26,9 +26,9 @@ def companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
     if name in get_commands():
         further = [f"--pythonpath={pythonpath}"] if pythonpath else []  # --settings is in the environment
         return Companion(name, [*_manage_py(text), name, *further, *arguments])
-    # A service runs .venv/bin/python without activating the environment.
-    own = [sysconfig.get_path("scripts")] if sys.prefix != sys.base_prefix else []
-    if file := shutil.which(name, path=os.pathsep.join([*own, *os.get_exec_path()])):
+    # Search the virtual environment too, because a service runs .venv/bin/python without activating it.
+    scripts = [sysconfig.get_path("scripts")] if sys.prefix != sys.base_prefix else []
+    if file := shutil.which(name, path=os.pathsep.join([*scripts, *os.get_exec_path()])):
         return Companion(name, [file, *arguments])
     raise _refusal(
         text,
@@ -51,11 +51,11 @@ def _words(text: str) -> list[str]:
 
 
 def _manage_py(text: str) -> list[str]:
-    """Return our own command line up to the command's name."""
-    if not sys.argv[1:] or sys.argv[1] not in get_commands():  # such a script would start itself without end
+    """Return this process's command line up to, but not including, the command's name."""
+    if not sys.argv[1:] or sys.argv[1] not in get_commands():  # such a script would start itself endlessly
         raise _refusal(text, f"{sys.argv[0]} takes no command's name. Write: python manage.py {text}")
-    ours = own_command_line()
-    return ours[: ours.index(sys.argv[1])]
+    command_line = own_command_line()
+    return command_line[: command_line.index(sys.argv[1])]
 
 
 def _refusal(text: str, why: str) -> CommandError:

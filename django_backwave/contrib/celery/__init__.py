@@ -1,14 +1,19 @@
 """Runs a Celery project unchanged: the jobs' table is its broker, and ``backwave_worker`` its worker.
 
-- Setup: ``project.py`` finds the app, ``discovery.py`` and ``definitions.py`` give each task its job, and
-  ``beat.py`` makes schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
-- Sending: ``transport.py`` hands one of the ``messages.py`` to ``sending.py``, over a ``connection.py``.
-- Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``start_marks.py``, and calls
-  Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``untraced_outcomes.py`` stores an end from outside.
-- ``soft_limit.py`` interrupts a task, ``other_brokers.py`` warns, and ``private_api.py`` has Celery's internals.
-- ``silent_workers.py`` reports a dead worker's revoked tasks, and ``stdout_redirect.py`` serves ``--logfile``.
-- ``self_test.py`` tries those at a worker's start. ``argument_reprs.py`` tells the admin which arguments to hide.
-- ``control.py`` and ``revoke.py`` answer ``app.control``. Importing this package makes ``backwave://`` known.
+- Setup: ``project.py`` finds the app. ``discovery.py`` and ``definitions.py`` give each task a job, and
+  ``beat.py`` declares schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
+- Sending: ``transport.py`` receives a message (``messages.py``), ``sending.py`` turns it into a job, and
+  ``connection.py`` chooses the connection for the write. ``other_brokers.py`` warns of misrouted tasks.
+- Running: ``running.py`` reads the earlier attempts (``history.py``), records the start (``start_marks.py``),
+  and calls Celery's tracer. ``follow_ups.py`` holds back the tasks that a running task sends.
+  ``soft_limit.py`` enforces the soft time limit, and ``stdout_redirect.py`` copies prints to ``--logfile``.
+- Results: ``untraced_outcomes.py`` stores outcomes that the tracer didn't see, and ``silent_workers.py``
+  reports a dead worker's revoked tasks.
+- Remote control: ``control.py`` and ``revoke.py`` implement ``app.control``.
+- ``private_api.py`` has all use of Celery's internals, and ``self_test.py`` tests them when a worker starts.
+- ``argument_reprs.py`` tells the admin which arguments to hide.
+
+Importing this package registers the transport ``backwave://``.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

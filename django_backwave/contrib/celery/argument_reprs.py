@@ -1,19 +1,19 @@
-"""Tells whether a task was sent with texts that stand for its arguments."""
+"""Detects whether a task was sent with a custom ``argsrepr`` or ``kwargsrepr`` that masks its arguments."""
 
 from typing import Any
 
 from celery.utils.saferepr import saferepr
 from kombu.utils import json
 
-#: Celery cuts its own texts at this length.
+#: Celery truncates its default reprs to this length.
 LENGTH = 1024
 
-#: JSON makes lists of tuples, so brackets and the comma in ``(1,)`` say nothing.
+#: JSON turns tuples into lists, so the comparison ignores brackets and commas, as in ``(1,)``.
 _WITHOUT_BRACKETS = str.maketrans("", "", "()[],")
 
 
 def are_celerys_own(body: Any, args: str, kwargs: str) -> bool:
-    """Whether these texts only spell a message's JSON body. Celery doesn't record who has made them."""
+    """Whether these reprs are Celery's defaults for a message's JSON body. Celery doesn't record that."""
     try:
         *values, links = json.loads(body)
         spelled = [saferepr(each, LENGTH) for each in values]

@@ -14,12 +14,12 @@ from django_backwave.core.celery import BEAT_JOB, SENDER_OPTION
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.declared import schedule
 
-#: The entries that can't be schedules, each with the reason. The system checks report them.
+#: The entries that can't become schedules, each with the reason. The system checks report them.
 refused: dict[str, str] = {}
 
 
 def _scheduler() -> Any:
-    """Return a scheduler with the app's entries, and with Celery's own for expired results."""
+    """Return a scheduler with the app's entries, and with Celery's default entry for expired results."""
     scheduler = Scheduler(project.app(), schedule={})
     scheduler.install_default_entries(scheduler.schedule)
     return scheduler
@@ -27,10 +27,10 @@ def _scheduler() -> Any:
 
 @builtin(BEAT_JOB, "celery", atomic=True, priority=HIGHEST)
 def send(context: JobContext, name: str) -> None:
-    """Send the task of an entry. Each occurrence gets one, because this job is atomic."""
+    """Send the task of a beat entry. This job is atomic, so each occurrence sends exactly one task."""
     scheduler = _scheduler()
     entry = scheduler.schedule[name]
-    # By this the schedule finds its task, and can show how that has ended.
+    # With this option the schedule can find its task, and show the task's outcome.
     # The option "headers" would collide with the headers of the task's route or class.
     entry.options = {**entry.options, SENDER_OPTION: str(context.job_id)}
     scheduler.apply_async(entry, advance=False)
@@ -59,7 +59,7 @@ def _declare() -> None:
         try:
             when = _when(entry.schedule)
             zone = str(project.app().timezone) if isinstance(when, str) else None
-            # In the task's queue, because some worker must serve that one.
+            # Run the schedule's job in the task's queue, because some worker must serve that queue anyway.
             queue = project.queue_of(entry.task, entry.args, entry.kwargs, entry.options)
             job = send.with_checked(queue_name=queue)
             schedule(job, when, tz=zone, args=[name], name=str(name)[:SCHEDULE_NAME_LENGTH].strip())

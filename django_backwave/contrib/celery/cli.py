@@ -1,4 +1,4 @@
-"""``celery backwave``. Celery's commands load it as a plugin, and so learn of the broker without Django."""
+"""The command ``celery backwave``. When Celery loads this plugin, it learns of the broker without Django."""
 
 import click
 

@@ -1,7 +1,7 @@
-"""Chooses the connection on which a task is written, so that ``delay()`` works wherever it did.
+"""Chooses the connection that writes a task's job, so that ``delay()`` works wherever it does with a broker.
 
-``delay()`` is a write, so a project's guard against writes, such as Saleor's, has to allow it. The place for
-that is the app's ``send_task()``, through which all tasks are sent.
+``delay()`` is a database write, so a project that guards against writes, as Saleor does, has to allow it.
+The place to do that is the app's ``send_task()``, through which all tasks are sent.
 """
 
 import asyncio
@@ -24,25 +24,26 @@ from django_backwave.exceptions import EnqueueOutcomeUnknown, ForeignTransaction
 from django_backwave.store.database.errors import is_outage
 from django_backwave.store.database.open_transactions import needs_commit
 
-#: Seconds before each further try of a write outside a transaction.
+#: Seconds to wait before each retry of a write outside a transaction.
 PAUSES = (0.0, 0.2, 0.4)
 
-#: Seconds after which an idle sender closes its connections. A test run must be able to drop its database.
+#: Seconds after which the idle sender thread closes its connections, so tests can drop their database.
 IDLE_FOR = 2.0
 
-#: The status of a transaction in which PostgreSQL has seen an error.
+#: PostgreSQL's status code for a transaction that has failed.
 _IN_ERROR = 3
 
 type Write = Callable[[], JobResult | None]
 
 
 class _Sender(threading.Thread):
-    """A thread with connections of its own, for callers that can't use theirs."""
+    """A thread with its own database connections, for callers that can't use their own."""
 
     def __init__(self) -> None:
         super().__init__(name="backwave-sender", daemon=True)
         self.calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
-        self._opened: list[Any] = []  # or a fork would collect them, and so close its parent's
+        # Keep references. Otherwise a fork would garbage-collect the connections, and so close its parent's.
+        self._opened: list[Any] = []
 
     def run(self) -> None:
         while True:
@@ -62,12 +63,12 @@ class _Sender(threading.Thread):
                     each.close()
 
 
-#: By process id, because a fork has no threads.
+#: Keyed by process id, because a fork doesn't inherit threads.
 _senders: dict[int, _Sender] = {}
 
 
 def by_sender[Result](function: Callable[[], Result]) -> Result:
-    """Call a function in this process's sender thread, and wait for it."""
+    """Call a function in this process's sender thread, and wait for its result."""
     if (sender := _senders.get(os.getpid())) is None:
         new = _Sender()
         if (sender := _senders.setdefault(os.getpid(), new)) is new:
@@ -80,22 +81,22 @@ def by_sender[Result](function: Callable[[], Result]) -> Result:
 
 
 def outside_the_loop[Result](function: Callable[[], Result]) -> Result:
-    """Call a function that asks the database, also from a coroutine."""
+    """Call a function that queries the database, in the sender thread if an event loop is running here."""
     return function() if asyncio._get_running_loop() is None else by_sender(function)
 
 
 def write(insert: Write, *, using: str, detached: bool = False) -> JobResult | None:
-    """Write a job in the caller's transaction if that is sound, and otherwise at once."""
-    at_once = partial(_repeating, insert, using)
+    """Write a job in the caller's transaction if there is a usable one, and otherwise commit immediately."""
+    insert_now = partial(_repeating, insert, using)
     if asyncio._get_running_loop() is not None:
-        return by_sender(at_once)
+        return by_sender(insert_now)
     connection = connections[using]
     pending = needs_commit(connection)
-    # A server that forks later would hand a connection that is opened here to all its children.
+    # Don't open a connection in this thread: a server that forks later would share it with all its children.
     unfit = (detached or _is_broken(connection)) if pending else connection.connection is None
-    if unfit and connection.vendor != "sqlite":  # there a second connection would wait for the caller's lock
-        return by_sender(at_once)
-    return _at_home(insert, using) if pending else at_once()
+    if unfit and connection.vendor != "sqlite":  # on SQLite, a second connection would wait for the caller
+        return by_sender(insert_now)
+    return _at_home(insert, using) if pending else insert_now()
 
 
 def _is_broken(connection: Any) -> bool:
@@ -112,14 +113,15 @@ def _at_home(insert: Write, using: str) -> JobResult | None:
 
 
 def _repeating(insert: Write, using: str) -> JobResult | None:
-    """Try again after an outage, as Celery does with a broker. kombu repeats none of Django's errors."""
+    """Insert, and retry after an outage, as Celery does with a broker. kombu retries no Django error."""
     pauses = iter(PAUSES)
     while True:
         try:
             return _at_home(insert, using)
         except (EnqueueOutcomeUnknown, Error) as error:
             if isinstance(error, EnqueueOutcomeUnknown):
-                # One job, whether or not it was written. A block of ours has nothing else in it.
+                # Repeat the same enqueue, which gives one job whether or not the first write committed.
+                # An atomic block that this module opened contains nothing else.
                 insert = replace(error.prepared[0], of_block=False).enqueue
             elif not is_outage(error):
                 raise

@@ -1,4 +1,4 @@
-"""Answers Celery's remote commands from the tables."""
+"""Implements Celery's remote control commands on top of the database tables."""
 
 import re
 from base64 import b64encode
@@ -38,7 +38,7 @@ from django_backwave.store.running import celery_marks as store
 
 logger = get_logger("celery")
 
-#: The jobs that one transaction of a purge cancels, and the tasks of a revoke.
+#: The number of jobs per transaction in a purge, and of tasks per batch in a revoke.
 BATCH = 500
 
 _RUSAGE = (
@@ -60,16 +60,16 @@ def _due(queue: str) -> QuerySet[Job]:
 
 
 def _everywhere[Result](function: Callable[[], Result]) -> list[Result]:
-    """Call a function with each shard as the jobs' database. One that is away fails it, after the others."""
-    found, away = [], []
+    """Call a function once per shard. If a shard is unreachable, raise its error after trying the others."""
+    found, errors = [], []
     for alias in placement.searched():
         try:
             with shards.in_database(alias), unless_silent(alias):
                 found.append(function())
         except (DatabaseError, InterfaceError) as error:
-            away.append(error)
-    if away:
-        raise away[0]
+            errors.append(error)
+    if errors:
+        raise errors[0]
     return found
 
 
@@ -85,7 +85,7 @@ def _size(queue: str) -> int:
 
 
 def listed(queue: str) -> list[bytes]:
-    """Return the due tasks of a queue as a list in Redis has them, the newest first."""
+    """Return a queue's due tasks in the format of Celery's Redis list, the newest first."""
     stored = (
         {
             "body": b64encode(ensure_bytes(each.body)).decode(),
@@ -100,7 +100,7 @@ def listed(queue: str) -> list[bytes]:
 
 
 def purge(queue: str) -> int:
-    """Cancel the tasks that wait in a queue, and return how many those were."""
+    """Cancel the tasks that wait in a queue, and return their number."""
     return sum(_everywhere(partial(_purge, queue)))
 
 
@@ -122,7 +122,7 @@ def _purge(queue: str) -> int:
 
 
 def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_: Any) -> None:
-    """Cancel tasks. One that has started goes on, unless it is to be terminated."""
+    """Cancel tasks. A task that has started keeps running, unless ``terminate`` is set."""
     if terminate and str(signal).upper().removeprefix("SIG") not in ("NONE", "TERM", "KILL", "15", "9"):
         raise NotSupported(
             f"backwave:// terminates a task by a kill, and can't send it {signal}. Leave it out."
@@ -130,12 +130,12 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
     for task_ids in batched(maybe_list(task_id) or (), BATCH):
         unknown = _everywhere(partial(_revoke, task_ids, terminate=terminate))
         for each in task_ids:
-            if all(each in its for its in unknown):
+            if all(each in unknown_in_shard for unknown_in_shard in unknown):
                 _revoke_without_job(each)
 
 
 def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
-    """Cancel the tasks that the jobs' database has, and return the others."""
+    """Cancel the tasks that have a job in the current database, and return the ids of the other tasks."""
     will_write(jobs_database())
     cancel = actions.cancel if terminate else revoking.revoke
     known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
@@ -143,7 +143,7 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     by_job = _tasks_of_jobs(others)
     known |= set(by_job.values())
     jobs, seen = _of_tasks(known), set[UUID]()
-    # Until there is no new one: a retry may go on in another job while the cancel waits for a lock.
+    # Repeat until no new job appears: a retry may continue in another job while the cancel waits for a lock.
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
         seen |= ids
@@ -161,7 +161,7 @@ def _of_tasks(task_ids: Any) -> QuerySet[Job]:
 
 
 def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
-    """Return the task's id for each that is a job's: whole, or only its end as the admin's lists show it."""
+    """Map each value that is a job's id to the job's task id. The admin's short ids are accepted too."""
     jobs, whole, found = _jobs().filter(tags__key=celery.TAG), {}, {}
     for each in given:
         if re.fullmatch(f"…?[0-9a-fA-F]{{{SHORT_ID}}}", text := str(each)):
@@ -176,7 +176,7 @@ def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
 
 
 def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
-    """Keep the revoke in the result backend. As with Celery, a task that runs elsewhere keeps its state."""
+    """Record the revoke in the result backend. As in Celery, a task that runs elsewhere keeps its state."""
     backend = project.app().backend
     if (state := project.state_of(backend, task_id)) is None:
         line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
@@ -186,7 +186,7 @@ def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
 
 
 class _Asked(NamedTuple):
-    """A question to one of the live workers, about some jobs."""
+    """The context for one live worker's reply to a remote command."""
 
     worker: Worker
     workers: list[Worker]
@@ -201,13 +201,13 @@ def _described(jobs: QuerySet[Job], asked: _Asked) -> Iterator[tuple[Job, dict[s
 
 
 def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
-    """Return the tasks that a worker holds, each with Celery's word for whether it has started."""
+    """Return the tasks that a worker holds, each with Celery's state: "active" or "reserved"."""
     jobs = asked.jobs.filter(state=JobState.RUNNING.value, worker=asked.worker.name)
     ids = list(jobs.values_list("pk", flat=True))
     started, first_at = store.started(ids, using=jobs.db), store.first_started_at(ids, using=jobs.db)
 
     def active(job: Job) -> dict[str, Any]:
-        # The row gets a start only with the next heartbeat.
+        # The row's ``started_at`` is only written with the next heartbeat.
         since = job.started_at or max(filter(None, (first_at[job.pk], job.due_at)))
         is_late = project.app().tasks[job.name].acks_late
         return {"time_start": since.timestamp(), "acknowledged": not is_late, "worker_pid": asked.worker.pid}
@@ -219,7 +219,7 @@ def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _scheduled(asked: _Asked) -> list[dict[str, Any]]:
-    """No worker holds a task that is due later, so the first one that serves its queue answers for it."""
+    """Return the tasks that are due later. No worker holds them, so their queue's first worker lists them."""
     worker, workers, jobs, *_ = asked
     jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement(jobs.db))
     queues = jobs.order_by().values_list("queue", flat=True).distinct()
@@ -244,7 +244,7 @@ def _queues(asked: _Asked) -> list[dict[str, Any]]:
 
 
 def _registered(asked: _Asked) -> list[str]:
-    """Celery adds options such as ``[rate_limit=1/m]`` to a name. This process may not have each task."""
+    """Return a worker's task names, with options such as ``[rate_limit=1/m]`` for tasks in this process."""
     lines = registered(SimpleNamespace(app=project.app()), **asked.arguments)
     known = {line.partition(" [")[0]: line for line in lines}
     names = {name for name in asked.worker.names if not name.startswith("celery.")}
@@ -252,7 +252,7 @@ def _registered(asked: _Asked) -> list[str]:
 
 
 def _stats(asked: _Asked) -> dict[str, Any]:
-    """Monitoring pages index these without a test, so what the tables don't know is empty, not missing."""
+    """Return a worker's stats. Unknown values are empty, not missing, as dashboards index them unchecked."""
     worker = asked.worker
     writes = {"total": 0, "inqueues": {"total": 0, "active": 0}}
     unknown = {
@@ -288,7 +288,7 @@ _REPLIES: dict[str, Callable[[_Asked], Any]] = {
 
 
 def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
-    """Carry out a remote command, and return the workers' replies if it wants any."""
+    """Execute a remote command, and return the workers' replies if the command asks for any."""
     method, arguments = command["method"], command["arguments"]
     if method == "hello":  # a "celery worker" that drains the old broker looks for its neighbours
         return []
@@ -303,7 +303,7 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         return []
     if method in ("active", "query_task", "registered", "reserved", "scheduled"):
         discovery.discover_if_possible()
-    return [reply for its in _everywhere(partial(_replies, command)) for reply in its]
+    return [reply for replies in _everywhere(partial(_replies, command)) for reply in replies]
 
 
 def _replies(command: dict[str, Any]) -> list[dict[str, Any]]:

@@ -12,7 +12,7 @@ from django_backwave.exceptions import DuplicateJobName
 
 
 def register() -> None:
-    """Register the tasks that the app has by now. Raises what their modules raise, and InvalidJob."""
+    """Import the app's tasks and register a job for each. Raises InvalidJob, and any error of an import."""
     app = project.app()
     with private_api.same_current_app(), private_api.without_django_setup():
         app.loader.import_default_modules()

@@ -1,6 +1,7 @@
 """Holds back the retries, replacements and next steps that a running task sends.
 
-They are written together with the task's end, and so only once. ``running.py`` has one exception.
+They are written in the same transaction as the task's outcome, and so exactly once.
+The one exception is ``_write_retry_early`` in ``running.py``.
 """
 
 from typing import Any
@@ -19,7 +20,7 @@ from django_backwave.store.settle.atomic import lock_job
 
 
 class Held:
-    """The retries, replacements and next steps of one request."""
+    """The held-back retries, replacements and next steps of one task request."""
 
     def __init__(self, context: JobContext, request: Any) -> None:
         self._context = context
@@ -43,7 +44,7 @@ class Held:
         return any(sending.continues(each.message, self._request) for each in self.jobs)
 
     def takes(self, outgoing: Outgoing) -> bool:
-        """Keep or drop a job that is being sent, and return True; or return False if it goes out at once."""
+        """Hold back or drop a job that is being sent, and return True. Return False to have it sent now."""
         request = self._request
         is_next = request.task.name == UNLOCK or (self.body_has_returned and self.has_next_steps)
         if is_next or sending.continues(outgoing.message, request):
@@ -66,12 +67,12 @@ class Held:
         if not (own.logical_key and goes_on and is_same) or window is Window.PENDING:
             return outgoing
         intent, using = None, self._context.database
-        # A window of seconds would begin anew. To wait for the key could cost the retry, because a
-        # duplicate's transaction may hold it for long.
+        # Don't pass on a window in seconds, because it would restart. Don't wait for the key's lock either:
+        # a duplicate's transaction may hold it for long, and the retry could be lost.
         if isinstance(window, Window) and key_locks.may_pass_on(
             own.job_id, job.queue, own.logical_key, using=using
         ):
-            # This window is over, because the running job has started.
+            # The running job has started, so its PENDING window is over and doesn't block the new job.
             intent = Intent(own.logical_key, OnConflict.RETURN, Window.PENDING, frozenset({job.name}))
         return outgoing._replace(job=job._replace(intent=intent))
 
@@ -80,7 +81,7 @@ class Held:
         self.jobs = [each for each in self.jobs if not self._ends_as_revoked(each.message)]
 
     def stop_if_cancelled(self) -> bool:
-        """Drop the retries and replacements of a task that was cancelled or revoked. Return if it had any."""
+        """Drop a cancelled or revoked task's retries and replacements. Return True if it had any."""
         if not self.continues_the_task:
             return False
         lock_job(self._context.job_id, using=self._context.database)
@@ -90,7 +91,7 @@ class Held:
         return True
 
     def _ends_as_revoked(self, message: Message) -> bool:
-        """Return whether a message's task was revoked before it had a job. If so, announce its end."""
+        """If a message's task was revoked before it had a job, announce the revoke and return True."""
         if message.id == self._request.id:  # its result may still be REVOKED from before a requeue
             return False
         revoked: bool = project.state_of(self._request.task.backend, message.id) == states.REVOKED

@@ -1,4 +1,4 @@
-"""What the earlier attempts of a task's job mean to Celery."""
+"""Summarises the earlier attempts of a task's job in Celery's terms."""
 
 from typing import NamedTuple
 
@@ -27,8 +27,8 @@ _REJECTED = path_of_class(TaskRejected)
 class Past(NamedTuple):
     """What has happened since the job's last requeue.
 
-    ``cut_off``: the task has started, and Celery knows of no end. ``timed_out``: its time limit did that.
-    ``abandoned``: the attempt that has started it, if its worker has died.
+    ``cut_off`` means that the task started, but Celery never learned its outcome. ``timed_out`` means that
+    the time limit ended it. ``abandoned`` is the attempt that started the task, if its worker died.
     """
 
     retries: int = 0
@@ -42,10 +42,10 @@ class Past(NamedTuple):
 
 @session_changes.ours()
 def read(context: JobContext) -> Past:
-    """Return the past of an attempt."""
+    """Return what happened to the job before the current attempt."""
     marks = store.marks_of(context.job_id, using=context.database)
     since = marks.get(store.REQUEUED, 0)
-    claims = context._claimed.attempt  # marks and history have the fence's numbers
+    claims = context._claimed.attempt  # marks and attempt rows use the fence's attempt numbers
     earlier = [] if claims == 1 else attempts_before(context.job_id, claims, using=context.database)
     attempts = {each.number: each for each in earlier if each.number > since}
     failures = [each for each in attempts.values() if each.outcome in FAILURES]

@@ -18,7 +18,7 @@ from django_backwave.core.jsontext import decode_json
 from django_backwave.models import Job
 from django_backwave.worker.running.errors import storable
 
-#: How the headers begin that differ in each retry, and say nothing of what is to be done.
+#: Prefixes of the headers that differ in each retry, and don't affect the work to be done.
 _VOLATILE = (
     *("retries", "eta", "argsrepr", "kwargsrepr", "origin", "parent_id", "root_id", "headers"),
     *("baggage", "trace", "sentry-", "x-datadog-"),
@@ -37,7 +37,7 @@ class Message(NamedTuple):
     properties: dict[str, Any]
 
     def dumps(self) -> str:
-        """Return all but the queue as one JSON text, in which NUL and NaN do no harm."""
+        """Serialize everything except the queue as one JSON string, which can safely contain NUL and NaN."""
         body = (
             {"body": self.body} if isinstance(self.body, str) else {"base64": b64encode(self.body).decode()}
         )
@@ -46,8 +46,8 @@ class Message(NamedTuple):
 
     @classmethod
     def loads(cls, text: str, *, name: str, queue: str) -> Self:
-        """Return a job's message. The job's name decides what runs, and its queue where a retry goes."""
-        # kombu's decoder is slower, and only needed for what it has tagged, such as dates.
+        """Parse a job's message. The job's name decides which task runs, and its queue where a retry goes."""
+        # kombu's decoder is slower, and only needed for values that kombu has tagged, such as dates.
         stored = json.loads(text) if "__type__" in text else decode_json(text)
         body = b64decode(stored["base64"]) if "base64" in stored else stored["body"]
         kind, encoding = stored["type"]
@@ -89,7 +89,7 @@ class Message(NamedTuple):
         )
 
     def received(self, accept: Any, *, redelivered: bool = False) -> Any:
-        """Return it as kombu hands it to a consumer that decodes the content types in ``accept``."""
+        """Return the message as kombu delivers it to a consumer that accepts these content types."""
         return kombu.Message(
             self.body,
             content_type=self.content_type,
@@ -121,14 +121,14 @@ _request_class = cache(symbol_by_name)
 
 @cache
 def _unknown(app: Any) -> Any:
-    """Return a stand-in for tasks that this process doesn't have, so that their results can end too."""
+    """Return a stand-in for tasks that this process doesn't have, so that their results can be stored too."""
     kind = type("Unknown", (Task,), {"name": "backwave.unknown"})
     kind.bind(app)  # type: ignore[attr-defined]
     return kind()
 
 
 def _leave_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
-    """Keep a chord from counting a task again that has ended before: it would stop waiting too early.
+    """Keep a chord from counting a requeued task twice, which would make the chord stop waiting too early.
 
     A step that fails also ends the rest of its chain, whose last step may be the chord's member.
     """

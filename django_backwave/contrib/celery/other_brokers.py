@@ -1,7 +1,7 @@
 """Warns when one of the project's tasks is sent to another broker, where no ``backwave_worker`` gets it.
 
-The system checks can't see an app that is made later, as in ``wsgi.py``, or another service's environment.
-Nor do they see the flags and variables that only ``celery beat`` reads, so that is stopped at its start.
+The system checks can't see an app that is created later, as in ``wsgi.py``, or another service's environment.
+Nor can they see the flags and variables of ``celery beat``, so a misconfigured beat is stopped at startup.
 """
 
 import threading
@@ -20,7 +20,7 @@ logger = get_logger("celery")
 
 class _Thread(threading.local):
     def __init__(self) -> None:
-        # More than one, because an earlier receiver of the signal may send tasks too.
+        # Keep several task ids, because an earlier receiver of the signal may send tasks too.
         self.ours: deque[object] = deque(maxlen=100)
 
 
@@ -28,14 +28,14 @@ _thread = _Thread()
 
 
 def note_ours(task_id: object) -> None:
-    """Say that a task has just been sent to ``backwave://``."""
+    """Record that a task has just been sent to ``backwave://``."""
     _thread.ours.appendleft(task_id)
 
 
 def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
     if headers.get("id") in _thread.ours or sender.startswith("celery."):
         return
-    if _has_gone_back() or project.brokers(project.app()) == {"memory://"}:  # the second as in tests
+    if _has_gone_back() or project.brokers(project.app()) == {"memory://"}:  # tests often use memory://
         return
     if _is_ours(sender):
         warn_once(
@@ -47,7 +47,7 @@ def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:
-    """Raise SystemExit, because Celery only logs a receiver's other exceptions."""
+    """Stop a misconfigured ``celery beat`` with SystemExit, because Celery only logs other exceptions."""
     if conf.has_celery() and conf.value("CELERY_BEAT"):
         raise SystemExit(
             'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
@@ -71,9 +71,9 @@ def _has_gone_back() -> bool:
 
 
 def _is_ours(name: str) -> bool:
-    from django_backwave.client import discovery  # which needs the models
+    from django_backwave.client import discovery  # imported late, because it needs the models
 
-    discovery.discover_if_possible()  # send_task() needs no import
+    discovery.discover_if_possible()  # send_task() works without importing the task's module
     return name in project.app().tasks and not name.startswith("celery.")
 
 

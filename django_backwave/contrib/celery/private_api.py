@@ -1,4 +1,4 @@
-"""All use of Celery's private names. ``self_test.py`` tries them at a worker's start."""
+"""Contains all use of Celery's private API. ``self_test.py`` tests it when a worker starts."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +14,7 @@ from celery.utils.dispatch import Signal
 
 @contextmanager
 def same_current_app() -> Iterator[None]:
-    """Keep the current app. A new ``Celery()`` takes its place, even in the middle of a group."""
+    """Restore the current app after the block. Any new ``Celery()`` replaces it, even inside a group."""
     before = _state._tls.current_app
     try:
         yield
@@ -33,7 +33,7 @@ def apps_that_may_be_current() -> list[Any]:
 @contextmanager
 def without_django_setup() -> Iterator[None]:
     """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
-    # Of all apps: in Celery 5.6 each one hears the imports of the others.
+    # Patch the fixups of all apps, because in Celery 5.6 each one receives the others' import signals.
     owners = (getattr(each, "__self__", None) for each in receivers_of(signals.import_modules))
     fixups = [each.worker_fixup for each in owners if isinstance(each, DjangoFixup)]
     for fixup in fixups:
@@ -51,12 +51,13 @@ def forbid_waiting_for_results() -> None:
 
 
 def tracer_of(task: Any, *, hostname: str, is_kept: bool) -> Any:
-    """Return a task's tracer. Unlike ``trace_task`` it raises if it can't store a failure.
+    """Return a task's tracer. Unlike ``trace_task``, the tracer raises if it can't store a failure.
 
-    ``is_kept``: as by a worker. A kept one can miss the hooks and receivers that a later test adds.
+    With ``is_kept`` the tracer is reused, as in a worker. A reused tracer can miss hooks and receivers that a
+    later test adds.
     """
     if task.__trace__ is None or not is_kept:
-        # Through the module, because error trackers replace the function there.
+        # Look up the function on the module, because error trackers patch it there.
         task.__trace__ = trace.build_tracer(task.name, task, app=task.app, hostname=hostname)
     return task.__trace__
 
@@ -71,7 +72,7 @@ def send_worker_init(worker: Any) -> None:
 
 
 def context_of(request: Any) -> Any:
-    """Return a request as result backends take it."""
+    """Return a request's context, which is the form that result backends accept."""
     return request._context
 
 
@@ -89,7 +90,7 @@ def receivers_of(signal: Any) -> list[Any]:
 
 @contextmanager
 def without_receivers() -> Iterator[None]:
-    """Keep Celery's signals from all their receivers, in every thread."""
+    """Disconnect the receivers of all of Celery's signals during the block, for every thread."""
     kept = {each: each.receivers for each in vars(signals).values() if isinstance(each, Signal)}
     try:
         for signal in kept:
@@ -102,7 +103,7 @@ def without_receivers() -> Iterator[None]:
 
 
 def try_set_up(app: Any) -> None:
-    """Raise if a name for a worker's setup has changed. What would change the process is not called."""
+    """Raise if a private name used in worker setup has changed. Calls nothing that alters the process."""
     signature(trace.setup_worker_optimizations).bind(app, "hostname")
     signature(_state._set_task_join_will_block).bind(True)
     signature(DjangoWorkerFixup.validate_models).bind(DjangoFixup.worker_fixup)

@@ -10,7 +10,7 @@ from django_backwave.store.running import celery_marks
 
 
 def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
-    """Cancel jobs, but let the tasks that have started go on. Those get a mark, which stops their retries."""
+    """Cancel jobs, but let started tasks keep running. A started task gets a mark that stops its retries."""
     with locks.of_jobs(list(job_ids), using=using):
         states = actions.locked_states(job_ids, using)
         started = celery_marks.started(job_ids, using=using)

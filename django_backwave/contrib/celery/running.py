@@ -1,8 +1,9 @@
-"""Hands a job's message to Celery's tracer, and turns what becomes of it into the attempt's outcome.
+"""Passes a job's message to Celery's tracer, and turns the result into the attempt's outcome.
 
-A failure that Celery has stored and logged dead-letters the job at once. Any other failure leads to another
-attempt, which finds the mark of the start and tells Celery that the task was lost. So if an ``AROUND`` hook
-raises after a task has returned, the body runs again only with ``acks_late``; an atomic task has succeeded.
+A failure that Celery has stored and logged dead-letters the job immediately. Any other failure leads to
+another attempt, which finds the start mark and tells Celery that the task was lost. So if an ``AROUND`` hook
+raises after a task has returned, the body runs again only with ``acks_late``. An atomic task has already
+succeeded at that point.
 """
 
 import os
@@ -58,14 +59,14 @@ _preparing = threading.Lock()
 
 
 class _Through(BaseException):
-    """Carries an exception past Celery's tracer and past ``_Attempt.run``, to the worker."""
+    """Carries an exception past Celery's tracer and past ``_TaskAttempt.run``, to the worker."""
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
 
 
 def run(context: JobContext, name: str, text: str) -> str | None:
-    """Be the handler of a task's job. The output is the result as Celery logs it, or the task's state."""
+    """Run a task as its job's handler. The output is the result as Celery logs it, or the task's state."""
     try:
         return _Attempt(context, Message.loads(text, name=name, queue=context._claimed.queue)).run()
     except _Through as carried:
@@ -75,7 +76,7 @@ def run(context: JobContext, name: str, text: str) -> str | None:
 
 @contextmanager
 def _reporting() -> Iterator[None]:
-    """Surround Celery's log line about an earlier attempt's end. Error trackers get the dead letter."""
+    """Keep error trackers from reporting Celery's line about an earlier attempt. They get the dead letter."""
     token = reporting_attempt.set(True)
     try:
         yield
@@ -95,7 +96,7 @@ def _most_reuses(app: Any) -> int | None:
 
 
 def _watch(task: Any) -> None:
-    """Wrap a task's body once, to know when it begins and when it has returned."""
+    """Wrap a task's body once, to detect when the body begins and when it has returned."""
     body = task.run
     if getattr(body, "_backwave_watches", None) is task:
         return
@@ -108,11 +109,14 @@ def _watch(task: Any) -> None:
         return attempt.call(partial(body, *args, **kwargs))
 
     vars(watched)["_backwave_watches"] = task
-    task.run, task.__trace__ = watched, None  # the tracer keeps the function that it finds
+    task.run, task.__trace__ = watched, None  # reset the tracer, which has captured the unwrapped function
 
 
 class _Delivery:
-    """Hears whether Celery rejects a message. If ``_Attempt`` did, it would form a cycle with its request."""
+    """Records whether Celery rejects a message with a requeue.
+
+    This is a separate object, because a callback on ``_TaskAttempt`` would form a cycle with its request.
+    """
 
     again = False
 
@@ -134,7 +138,7 @@ class _Attempt:
         self._task = self._app.tasks[message.name]
         self._definition = definitions.of_task(self._task)
         self._block = ExitStack()
-        self._done: Completion | None = None  # of an atomic task's open transaction
+        self._done: Completion | None = None  # set while an atomic task's transaction is open
         self.entered = False
 
     def run(self) -> str | None:
@@ -164,7 +168,7 @@ class _Attempt:
     def _receive(self, past: Past) -> None:
         message, self._delivery = self._message, _Delivery()
         message.headers["retries"] = (message.headers.get("retries") or 0) + past.retries
-        if past.requeued:  # an operator wants it to run
+        if past.requeued:  # an operator wants the task to run, even if it has expired
             message.headers["expires"] = None
         try:
             redelivered = past.cut_off or past.failures > past.retries
@@ -177,17 +181,17 @@ class _Attempt:
             self._raise_reported(error)
         self._held = Held(self._context, self.request)
 
-    # An earlier attempt that was cut off.
+    # Handling an earlier attempt that was cut off.
 
     def _is_lost(self, past: Past) -> bool:
-        """Whether the task must not start again. Tells Celery of a timeout, and of too many losses."""
+        """Whether the task must not start again. Also reports a timeout, or too many losses, to Celery."""
         if past.timed_out:
             error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
             with _reporting():
                 untraced_outcomes.time_out(self.request, error)
             if not self._delivery.again:
                 self._give_up(error)
-            self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
+            self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery can't reuse the old request
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
         return past.cut_off and self._definition.job.starts_once
@@ -196,16 +200,17 @@ class _Attempt:
         error = WorkerLostError("The task may have started when its process ended, so it does not run again.")
         succeeded = past.abandoned and store.has_succeeded(past.abandoned, using=self._context.database)
         if succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
-            if self._held.has_next_steps:  # they were held back, and are lost
+            if self._held.has_next_steps:  # the next steps were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
         with _reporting(), untraced_outcomes.despite_hooks(self.request):
             self.request.on_failure(untraced_outcomes.info_of(error))
-        if not any(each.message.id == self.request.id for each in self._held.jobs):  # by retry_on_worker_lost
+        # Unless ``retry_on_worker_lost`` has just sent a retry, the task ends here.
+        if not any(each.message.id == self.request.id for each in self._held.jobs):
             self._give_up(error)
         return self._complete(states.RETRY)
 
-    # The task's run.
+    # Running the task.
 
     def _traced(self) -> str | None:
         request, task = self.request, self._task
@@ -222,7 +227,7 @@ class _Attempt:
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 result, info, seconds, text = tracer(*_call_of(request))
-        except Exception as error:  # the tracer could not store the end, or a hook has raised Reject
+        except Exception as error:  # the tracer could not store the outcome, or a hook has raised Reject
             self._roll_back(error)
             drop_broken()
             if self._held.continues_the_task:
@@ -236,7 +241,8 @@ class _Attempt:
         if info and info.state != states.IGNORED and self._done is not None:
             self._roll_back(info.retval)
             self._fail(info.retval)
-        with suppress(MemoryError):  # raised anew to end Celery's worker, though the failure is stored
+        # Celery re-raises a MemoryError to end its worker, although the failure is already stored.
+        with suppress(MemoryError):
             # Celery's worker never calls the on_success of a task's own Request class.
             Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         if info is None:
@@ -244,11 +250,10 @@ class _Attempt:
         return self._ended(info.state, info.retval)
 
     def call(self, body: Callable[[], Any]) -> Any:
-        """Run the task's body. An atomic task's transaction stays open if that returns."""
+        """Run the task's body. If the body of an atomic task returns, its transaction stays open."""
         self.entered = True
-        body = partial(
-            session_changes.limited, body, most=_most_reuses(self._app)
-        )  # as Celery's Django fixup has it
+        # Limit the reuse of connections, as Celery's Django fixup does.
+        body = partial(session_changes.limited, body, most=_most_reuses(self._app))
         try:
             value = self._atomically(body) if self._definition.atomic else body()
         except Ignore:
@@ -268,9 +273,9 @@ class _Attempt:
         return value
 
     def _send_retry(self) -> None:
-        """Write what ``retry(throw=False)`` has sent. Once the tracer has stored SUCCESS, it must exist."""
+        """Write the retry from ``retry(throw=False)``. It must exist before the tracer stores SUCCESS."""
         using = self._context.database
-        # A task that runs again after a loss would send it twice, so there it commits with the success.
+        # A task that reruns after a loss would send the retry twice, so its retry commits with its success.
         if self._task.acks_late or connections[using].in_atomic_block:
             if store.is_unwanted(self._context._claimed.key, using=using):
                 raise _Through(EndAsCancelled("revoked"))
@@ -291,7 +296,7 @@ class _Attempt:
                 raise _Through(error) from None
             try:
                 value = body()
-            except Ignore:  # its job succeeds, so its writes count
+            except Ignore:  # the job succeeds, so the task's writes must commit
                 self._keep(block, done)
                 raise
             self._keep(block, done)
@@ -324,7 +329,10 @@ class _Attempt:
         return self._complete(state)
 
     def _retry_in_this_job(self, retry: Message, error: Any) -> None:
-        """Raise, unless the retry needs a job of its own: ``max_retries`` alone must decide."""
+        """Raise to retry within this job, or return if the retry needs a new job.
+
+        A new job is needed near ``max_attempts``, for example, because only ``max_retries`` may end retries.
+        """
         eta = retry.instant("eta")
         wait = max((eta - self._app.now()).total_seconds() if eta else 0.0, 1.0)
         if self._task.name == UNLOCK and self.request.kwargs.get("max_retries") is None:
@@ -332,12 +340,12 @@ class _Attempt:
         is_next = retry.headers["retries"] == self._message.headers["retries"] + 1
         if is_next and wait < LONGEST and self._context.failures + 3 < self._context._claimed.max_attempts:
             cause = error.exc if isinstance(error.exc, BaseException) else None
-            met = error.__context__ if cause is None else cause  # a bare retry() in an except block
-            reason = str(error) if met is None else retry_message(str(error), path_of_class(type(met)))
+            caught = error.__context__ if cause is None else cause  # a bare retry() in an except block
+            reason = str(error) if caught is None else retry_message(str(error), path_of_class(type(caught)))
             raise TaskRetry(wait, reason=reason) from cause
 
     def _complete(self, output: str | None) -> str | None:
-        """Write the held jobs with this job's success, so that each exists once."""
+        """Write the held jobs in the same transaction as this job's success, so that each exists once."""
         if self._done is None and not self._held.jobs:
             start_marks.note_success(self._context)
             return output
@@ -357,7 +365,7 @@ class _Attempt:
         return None
 
     def _fail(self, error: BaseException) -> NoReturn:
-        """Tell Celery of a failure that its tracer has not stored, and give the job up."""
+        """Store a failure that Celery's tracer has not stored, and dead-letter the job."""
         logger.error("action=task_failed name=%s task=%s", self.request.name, self.request.id, exc_info=error)
         self._held.jobs = []
         untraced_outcomes.store_failure(self.request, error)
@@ -377,7 +385,7 @@ class _Attempt:
 
 
 def _call_of(request: Any) -> tuple[Any, ...]:
-    """Return the tracer's arguments. Before 5.6.3 it pops a step off the chain that ``Held`` reads."""
+    """Return the tracer's arguments. The chain is copied, because Celery before 5.6.3 pops a step off it."""
     given = request.request_dict
     if given.get("chain"):
         given = given | {"chain": list(given["chain"])}

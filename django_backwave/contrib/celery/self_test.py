@@ -1,7 +1,7 @@
-"""Runs a made-up task in memory, through the private parts of Celery that ``running.py`` and ``untraced_outcomes.py`` use.
+"""Runs a dummy task in memory, to test the private parts of Celery that this package relies on.
 
-A Celery that has changed one of them could dead-letter tasks that have succeeded, so no worker may start.
-The task has an app and a result backend of its own, and none of the project's receivers hears of it.
+If Celery has changed one of those parts, tasks that succeeded could be dead-lettered, so no worker may start.
+The dummy task has its own app and result backend, and the project's signal receivers don't see it.
 """
 
 import logging
@@ -24,7 +24,7 @@ from django_backwave.contrib.celery.messages import Message
 from django_backwave.worker import clock
 from django_backwave.worker.suppress_tracing import quiet_headers
 
-#: The versions that our tests pass with, as pip takes them.
+#: The Celery versions that the package is tested with, as a pip requirement.
 TESTED = "celery>=5.3.6,<5.8"
 
 _running = threading.Lock()
@@ -40,7 +40,7 @@ class _Backend(DisabledBackend):  # type: ignore[misc]
 
 
 class _Trial:
-    """One delivery of the task. Each of its public methods uses one part of Celery."""
+    """One delivery of the dummy task. Each public method tests one part of Celery."""
 
     def __init__(self, app: Any) -> None:
         class SelfTest(celery.Task):  # type: ignore[misc]
@@ -117,7 +117,7 @@ def _expect(found: object, expected: object) -> None:
 
 
 def run() -> None:
-    """Raise CommandError unless Celery works as we rely on."""
+    """Raise CommandError unless Celery behaves as this package expects."""
     with _running:  # a second worker in this process must not mute the signals of the first one's tasks
         _run_once()
 
@@ -129,7 +129,7 @@ def _run_once() -> None:
     try:
         with private_api.without_receivers():
             part = "setup of a worker"
-            # Nothing of the project's: not its settings, its loader or Django's fixup.
+            # Use none of the project's settings, nor its loader or Django's fixup.
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
             )

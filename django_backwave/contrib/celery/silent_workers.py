@@ -1,7 +1,8 @@
 """Reports a cancelled task as REVOKED when the worker that should stop it has gone silent.
 
 Only the result changes. The worker may be frozen and not dead, so the job keeps its lease, its key and its
-place under limits. When the job ends, ``untraced_outcomes.py`` sends ``task_revoked`` and tells the chord, once.
+place under limits. When the job ends, ``untraced_outcomes.py`` sends ``task_revoked`` and notifies the chord,
+so that both happen only once.
 """
 
 from collections.abc import Collection
@@ -38,7 +39,7 @@ def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
         try:
             with shards.in_database(shards.known(using)):
                 _store_result(Message.of_row(job).request())
-        except Exception:  # the end of the job's lease stores it again
+        except Exception:  # the result is stored again when the job's lease expires
             logger.exception(untraced_outcomes.NOT_STORED, job.pk)
 
 
@@ -60,7 +61,7 @@ def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:
 
 
 class SilentWorkerSweep(AddOn):
-    """Covers a revoke that came before the dead worker counted as silent, and a cancel in the admin."""
+    """Covers cancels in the admin, and revokes that came before the dead worker counted as silent."""
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
@@ -68,7 +69,7 @@ class SilentWorkerSweep(AddOn):
         self._reported: set[AttemptKey] = set()
 
     def sweep(self) -> Swept:
-        """Leave the results to the reporter's thread, so that a slow result backend delays no claim."""
+        """Have the reporter thread store the results, so that a slow result backend delays no claim."""
         using = self.runtime.using
         found = {AttemptKey(*row) for row in _with_silent_worker(using).values_list("pk", "attempt")}
         if job_ids := [key.job_id for key in found - self._reported]:

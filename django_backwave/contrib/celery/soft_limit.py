@@ -11,7 +11,7 @@ from django_backwave.worker import clock
 
 
 def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> AbstractContextManager[None]:
-    """Surround a task. As in Celery's pools, only the main thread has a soft limit."""
+    """Return a context manager for a task's soft limit. As in Celery, only the main thread gets one."""
     if not seconds or threading.current_thread() is not threading.main_thread():
         return nullcontext()
     return _interrupting(seconds, exceeded)

@@ -1,4 +1,4 @@
-"""Commits the mark of a task's start before the task runs. ``store/running/celery_marks.py`` says what the marks mean."""
+"""Commits a mark for a task's start before the task runs. See ``store/running/celery_marks.py``."""
 
 import threading
 from functools import partial
@@ -21,7 +21,7 @@ _thread = _Thread()
 
 @session_changes.ours()
 def mark(context: JobContext) -> bool:
-    """Return whether the task may start: not if its lease is lost, or its cancel was requested."""
+    """Write the start mark. Return False, and so forbid the start, after a lost lease or a cancel request."""
     key, using = context._claimed.key, context.database
     start = partial(store.start, key, after=_thread.succeeded, worker=context._worker, using=using)
     database = connections[using]
@@ -31,5 +31,5 @@ def mark(context: JobContext) -> bool:
 
 
 def note_success(context: JobContext) -> None:
-    """Have the next marks name this attempt, which needs nothing more than its outcome written."""
+    """Remember that this attempt succeeded, so that the thread's next start mark can record that too."""
     _thread.succeeded = context._claimed.key

@@ -1,4 +1,4 @@
-"""Copies what a worker's processes print into the file of ``--logfile``, where Celery has it too.
+"""Copies the printed output of a worker's processes into the file of ``--logfile``, as Celery does.
 
 Celery replaces ``sys.stdout`` by an object without ``buffer`` and ``fileno()``, and logs to every handler.
 Here the streams keep working, and only log files get the copy: a console would show each line twice.
@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, TextIO
 
-#: Celery's logger for what is printed.
+#: The name of Celery's logger for redirected output.
 REDIRECTED = "celery.redirected"
 
 
@@ -33,7 +33,7 @@ class _CopyingStream:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
-    @property  # type: ignore[misc] # object's can be assigned
+    @property  # type: ignore[misc] # object.__class__ is writable
     def __class__(self) -> type:
         """Let ``isinstance()`` answer as it does for the stream."""
         return type(self._stream)
@@ -71,7 +71,7 @@ class _CopyingStream:
 
 
 def copy_to_log_files(level: int) -> None:
-    """Wrap ``sys.stdout`` and ``sys.stderr``. ``level`` is that of the records."""
+    """Wrap ``sys.stdout`` and ``sys.stderr``, so that their output is also logged at ``level``."""
     # Not isinstance(), which would wrap a stream a second time.
     if issubclass(type(sys.stdout), io.TextIOWrapper):
         sys.stdout = _CopyingStream(sys.stdout, level)

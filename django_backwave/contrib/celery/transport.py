@@ -10,13 +10,13 @@ from django.apps import apps
 from kombu import serialization
 from kombu.transport import memory
 
-#: How the names of the exchanges and queues for remote commands end.
+#: The suffix of the names of the exchanges and queues for remote commands.
 _REMOTE = ".pidbox"
 
 
 @cache
 def _ours(module: str) -> Any:
-    """Return a module that needs Django's models."""
+    """Import a module of this package on first use, because it needs Django's models."""
     return import_module(f"django_backwave.contrib.celery.{module}")
 
 
@@ -30,7 +30,7 @@ def _refusal(text: str) -> Exception:
 
 
 class _Declared:
-    """Stands for kombu's tuple, and counts only when asked: Celery declares a queue before it sends."""
+    """Replaces kombu's result tuple. It counts lazily, because Celery declares a queue before it sends."""
 
     consumer_count = 0
 
@@ -42,13 +42,13 @@ class _Declared:
         return int(_control("size", self.queue))
 
     def __getitem__(self, index: int | slice) -> Any:
-        if index == 0:  # kombu reads the name that a queue without one was given
+        if index == 0:  # kombu reads this to learn the generated name of an unnamed queue
             return self.queue
         return (self.queue, self.message_count, self.consumer_count)[index]
 
 
 class Channel(memory.Channel):  # type: ignore[misc]
-    """Tasks become jobs. Only the replies to remote commands pass through memory."""
+    """Turns published tasks into jobs. Only the replies to remote commands pass through memory."""
 
     _has_bindings = False
 
@@ -70,7 +70,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
     def _queues_of(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
-        if not self._has_bindings:  # they live in this process, and Celery declares only the routed queue
+        if not self._has_bindings:  # bindings are per process, and Celery declares only the routed queue
             for queue in list(_ours("project").app().amqp.queues.values()):
                 queue(self).declare()
             self._has_bindings = True
@@ -92,7 +92,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
             super().basic_publish(made, *to)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Answer with the number of due tasks. A passive declaration is made only for that."""
+        """Declare a queue, and return its number of due tasks. A passive declaration only asks for that."""
         declared = super().queue_declare(queue, **options)
         if passive:
             return declared._replace(message_count=_control("size", queue))
@@ -103,7 +103,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         return super().queue_purge(queue, **options) if queue.endswith(_REMOTE) else _control("purge", queue)
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> Any:
-        """Refuse all but the reader of replies."""
+        """Refuse to consume, except from the reply queues of remote commands."""
         if not (queue.endswith(_REMOTE) and ".reply." in queue):
             raise _refusal(
                 "celery worker and Flower can't read backwave://. Start manage.py backwave_worker."
@@ -111,12 +111,12 @@ class Channel(memory.Channel):  # type: ignore[misc]
         return super().basic_consume(queue, *args, **options)
 
     def basic_get(self, queue: str, *args: Any, **options: Any) -> Any:
-        """Refuse to say that a queue is empty."""
+        """Raise an error, because the inherited method would wrongly report an empty queue."""
         raise _refusal("Only manage.py backwave_worker can take tasks from backwave://.")
 
     @property
     def client(self) -> SimpleNamespace:
-        """Projects read a queue's length and its messages from the Redis client of Celery's channel."""
+        """Imitates the Redis client, from which projects read a queue's length and its messages."""
         return SimpleNamespace(
             llen=partial(_control, "size"),
             lrange=lambda queue, first, last: _control("listed", queue)[first : last + 1 or None],
@@ -124,15 +124,15 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
 
 class Transport(memory.Transport):  # type: ignore[misc]
-    """Needs no connection of its own."""
+    """The transport for ``backwave://``. It needs no connection of its own."""
 
     Channel = Channel
     driver_type = driver_name = "backwave"
     polling_interval = 0.05
-    default_connection_params: dict[str, Any] = {}  # or kombu warns of a missing host
+    default_connection_params: dict[str, Any] = {}  # otherwise kombu warns of a missing host
 
     def establish_connection(self) -> Any:
-        """Set Django up, which ``celery inspect``, ``call`` and ``purge`` don't."""
+        """Set up Django first, because ``celery inspect``, ``call`` and ``purge`` don't."""
         if not (apps.ready or apps.loading):
             django.setup()
         return super().establish_connection()

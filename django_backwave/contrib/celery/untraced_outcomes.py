@@ -1,4 +1,4 @@
-"""Tells Celery of the ends that its tracer has not seen, so that ``get()``, errbacks and chords go on."""
+"""Tells Celery of outcomes that its tracer didn't see, so that ``get()``, errbacks and chords can proceed."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,7 +30,7 @@ _HOOK_FAILED = "action=failure_hook_failed name=%s task=%s"
 
 
 def info_of(error: BaseException) -> Any:
-    """Return an exception as Celery's pool hands it to a request."""
+    """Wrap an exception in the ``ExceptionInfo`` that Celery's pool passes to a request."""
     try:
         raise error
     except BaseException:
@@ -39,7 +39,7 @@ def info_of(error: BaseException) -> Any:
 
 @contextmanager
 def despite_hooks(request: Any) -> Iterator[None]:
-    """Surround the storing of a failure, and only log what errbacks and hooks raise after that.
+    """Wrap the storing of a failure. Once it is stored, errors from errbacks and hooks are only logged.
 
     Otherwise the job would get another attempt, which would call all of them again.
     """
@@ -62,7 +62,7 @@ def store_failure(request: Any, error: BaseException) -> None:
 
 
 def time_out(request: Any, error: TimeLimitExceeded) -> None:
-    """Tell a request of its hard time limit. Celery's pool calls two methods, and both store the failure."""
+    """Report a hard time limit to a request. Celery's pool calls two methods, and each stores the failure."""
     [seconds], info, is_sent = error.args, info_of(error), False
     request.time_start = request.app.now().timestamp() - seconds  # for hooks that log a duration
     if type(request).on_timeout is Request.on_timeout:
@@ -72,10 +72,10 @@ def time_out(request: Any, error: TimeLimitExceeded) -> None:
         if not is_sent:
             _send_failure(request, error, info)
         with despite_hooks(request):
-            request.on_failure(info, return_ok=True)  # which now stores nothing
+            request.on_failure(info, return_ok=True)  # with return_ok, this doesn't store the failure again
         return
     try:
-        request.on_timeout(False, seconds)  # the project's own may store nothing
+        request.on_timeout(False, seconds)  # the project's override may not store the failure
     except Exception:
         logger.exception(_HOOK_FAILED, request.name, request.id)
     with despite_hooks(request):
@@ -90,16 +90,16 @@ def _send_failure(request: Any, error: BaseException, info: Any) -> None:
 
 
 def lift_revoke(request: Any) -> None:
-    """Replace a REVOKED from before a requeue. It would stop the step that inherits a replaced task's id."""
+    """Clear a REVOKED state from before a requeue, which would stop the step that inherits this task's id."""
     if project.state_of(backend := request.task.backend, request.id) == states.REVOKED:
         backend.store_result(request.id, None, states.STARTED, request=private_api.context_of(request))
 
 
 def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
-    """Make the results of cancelled jobs REVOKED, and of those that were given up FAILURE.
+    """Store REVOKED as the result of cancelled jobs, and FAILURE as the result of dead letters.
 
-    While the result backend is away, a result stays as it was. To update it later, requeue and cancel its
-    job. As under Celery, the rest of a revoked step's chain stays PENDING, and so does a chord that waits.
+    If the result backend is unreachable, a result stays unchanged. To update it later, requeue and cancel its
+    job. As in Celery, the rest of a revoked step's chain stays PENDING, and so does a chord that waits.
     """
     ended = [each.value for each in REQUEUEABLE]
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
@@ -110,7 +110,7 @@ def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
         try:
             with shards.in_database(shards.known(using)):  # errbacks and a chord's body stay in the shard
                 _end_result(job, killed=killed, requeued=job.pk in requeued)
-        except Exception:  # a result backend that is away must not keep an operator from cancelling
+        except Exception:  # an unreachable result backend must not keep an operator from cancelling
             logger.exception(NOT_STORED, job.pk)
 
 
@@ -119,14 +119,19 @@ def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:
     error = GiveUp(job.cause) if job.name in app.tasks else NotRegistered(job.name)
     try:
         request = message.request(requeued=requeued)
-    except (ContentDisallowed, DecodeError):  # so nothing is known of its links
+    except (ContentDisallowed, DecodeError):  # the body can't be decoded, so the task's links are unknown
         if cancelled:
             app.backend.mark_as_revoked(message.id, "revoked")
         else:
             app.backend.mark_as_failure(message.id, error)
         return
     if cancelled:
-        reason = "terminated" if killed else "expired" if job.cause == EXPIRED_CAUSE else "revoked"
+        if killed:
+            reason = "terminated"
+        elif job.cause == EXPIRED_CAUSE:
+            reason = "expired"
+        else:
+            reason = "revoked"
         private_api.announce_revoked(request, reason)
     elif project.state_of(request.task.backend, message.id) != states.SUCCESS:
         store_failure(request, error)

@@ -1,1 +1,1 @@
-"""One command a file: they parse, build and call; they decide nothing."""
+"""One command per file. Commands parse options and call other modules, which hold the logic."""

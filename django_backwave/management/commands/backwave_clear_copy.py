@@ -36,7 +36,7 @@ ACTOR = "backwave_clear_copy"
 
 
 class Command(EscapingCommand):
-    """Looks at all databases before it changes the first."""
+    """Checks all databases before it changes any of them."""
 
     help = "In a restored copy of production: discard all jobs that could run, and pause all schedules."
 
@@ -48,7 +48,7 @@ class Command(EscapingCommand):
         add("--database", action="append", dest="databases", metavar="ALIAS", help=where)
 
     def handle(self, *, interactive: bool, databases: list[str] | str | None, **_: Any) -> None:
-        """Show the counts, ask, and clear."""
+        """Show the counts, ask for confirmation, and clear the databases."""
         try:
             discovery.discover_once()
         except ImportError as error:
@@ -86,7 +86,10 @@ class Command(EscapingCommand):
 
 
 def _with_tables() -> list[str]:
-    """Return the databases with our tables. No setting has to list an outbox, so each alias is asked."""
+    """Return the databases that have this package's tables.
+
+    Every alias is tried, because a database can have an outbox without being listed in any setting.
+    """
     found = {address_of(alias): alias for alias in conf.job_databases()}
     for alias in dict.fromkeys([*watched(), *connections]):
         connection = connections[alias]
@@ -134,21 +137,24 @@ def _active_schedules(using: str) -> Iterator[Row]:
 
 
 def _clear(using: str) -> None:
-    """Go in this order, because deleting a message enqueues a job, and only an ended job can be discarded."""
+    """Pause the schedules, delete unsent messages, and cancel and discard the jobs of one database.
 
-    def in_slices(rows: QuerySet[Any], change: Callable[..., object]) -> None:
+    The order matters: deleting a message enqueues a job, and only an ended job can be discarded.
+    """
+
+    def in_batches(rows: QuerySet[Any], change: Callable[..., object]) -> None:
         for ids in batched(rows.values_list("pk", flat=True), SLICE):
             change(ids, actor=ACTOR, using=using)
 
     for row in _active_schedules(using):
         set_paused(row, True, actor=ACTOR, using=using)
-    in_slices(Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=flush_of))
+    in_batches(Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=flush_of))
     # Celery's result backend may still be production's, and its errbacks would be new jobs.
-    in_slices(_unfinished(using), partial(cancel, tell_celery=False))
+    in_batches(_unfinished(using), partial(cancel, tell_celery=False))
     for worker in set(Lease.objects.using(using).values_list("worker", flat=True)):
         while expire_dead(worker, ordered=True, jitter=lambda: 0.0, using=using):
             pass
-    # No requeue by a filter takes a discarded job.
-    in_slices(
+    # Discard, because a requeue by filter skips discarded jobs.
+    in_batches(
         _requeueable(using), partial(discard, note="A copy of production", done=False, among=REQUEUEABLE)
     )

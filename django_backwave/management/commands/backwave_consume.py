@@ -87,21 +87,21 @@ class Command(ShardSafeCommand):
         add("--reload", action="store_true", help="Restart when code changes. Only under DEBUG.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Remember that this process is ours to end."""
+        """Record that the command owns this process, and so may end it."""
         self._ends_process = True
         signals.exit_on_sigterm_as_pid_1()
         signals.ignore_user_signals()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Leave the system checks to the reloader's thread, so that it outlives a mistake in the code."""
+        """With ``--reload``, defer the system checks, so that the reloader survives a mistake in the code."""
         self._checks_later = options["reload"] and not options["skip_checks"]
         return super().execute(
             *args, **options | {"skip_checks": options["skip_checks"] or options["reload"]}
         )
 
     def handle(self, **options: Any) -> None:
-        """Run a consumer, or one after another while code changes."""
+        """Run a consumer. With ``--reload``, restart it whenever the code changes."""
         log_to_console(options["verbosity"], self.style)
         if options["reload"]:
             options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_TIMEOUT)
@@ -120,7 +120,7 @@ class Command(ShardSafeCommand):
         discover()
         if self._checks_later:
             self.check()
-        hooks.around()  # a wrong path stops the consumer, and not each of its messages
+        hooks.around()  # load now, so that a wrong path stops the consumer instead of failing each message
         receivers, broker = _chosen(options["queues"]), configured()
         if broker is None:
             raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')
@@ -130,7 +130,7 @@ class Command(ShardSafeCommand):
             connections[usable_database(using)].close()
         try_heartbeat_file(options["heartbeat_file"])
         _require_queues(broker, list(receivers), declare=options["declare"])
-        from django_backwave.amqp.consuming.consumer import Consumer  # it needs pika
+        from django_backwave.amqp.consuming.consumer import Consumer  # imported late, because it needs pika
 
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
         given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])
@@ -144,7 +144,7 @@ class Command(ShardSafeCommand):
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
-        # The reloader ends this process, unless nobody has asked it to.
+        # A live reloader ends this process after a requested stop. After a problem or recycling, exit here.
         if parent is not None and not system.is_orphan(parent):
             if problem or recycled:
                 end_process(1 if problem else START_AGAIN)

@@ -1,4 +1,4 @@
-"""``manage.py backwave_doctor``: whether a database keeps what the package promises; it only reads."""
+"""``manage.py backwave_doctor``: checks the package's invariants in a database, without writing."""
 
 from dataclasses import asdict
 from typing import Any
@@ -14,7 +14,7 @@ from django_backwave.monitoring.bridge_checks import examine_bridge
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
 
-#: The exit codes of monitoring plugins, where 3 means unknown.
+#: The standard exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}
 CANNOT_TELL = 3
 
@@ -22,7 +22,7 @@ _LIMITS = Limits()
 
 
 class Command(AnsweringCommand, ShardedCommand):
-    """Prints what the checks found; ends with 0, 1 (warnings), 2 (errors) or 3 (cannot tell)."""
+    """Prints the results of the checks, and exits with 0, 1 (warnings), 2 (errors) or 3 (unknown)."""
 
     help = "Check the invariants of the jobs' database. Reads only. Exits with 1 for warnings, 2 for errors."
     unusable = CANNOT_TELL
@@ -97,7 +97,7 @@ class Command(AnsweringCommand, ShardedCommand):
         )
         others = other_databases(options["database"])
         results = examine(known=_known_names(), limits=limits, using=using, others=others)
-        if not options["shards"] or using == named(options["shards"])[0]:  # it is about all databases
+        if not options["shards"] or using == named(options["shards"])[0]:  # once: it covers all databases
             results += examine_bridge(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if not options["json"]:
@@ -107,7 +107,7 @@ class Command(AnsweringCommand, ShardedCommand):
     def _show(self, results: list[Result], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}
         for result in results:
-            # A check that is not available has a remedy if only a privilege is missing.
+            # An unavailable check has a remedy only if a privilege is missing.
             is_remark = result.severity is Severity.NOTE or bool(result.remedy)
             if result.severity in styles or verbosity > (0 if is_remark else 1):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()
@@ -125,7 +125,8 @@ def _known_names() -> list[str] | None:
 
 
 def _summary(results: list[Result]) -> str:
-    of = [result.severity for result in results]
-    blind = [result.check for result in results if result.severity is Severity.UNAVAILABLE]
-    told = f"{len(of)} checks: {of.count(Severity.ERROR)} errors, {of.count(Severity.WARNING)} warnings"
-    return f"{told}; not available here: {', '.join(blind)}." if blind else f"{told}."
+    severities = [result.severity for result in results]
+    unavailable = [result.check for result in results if result.severity is Severity.UNAVAILABLE]
+    errors, warnings = severities.count(Severity.ERROR), severities.count(Severity.WARNING)
+    totals = f"{len(severities)} checks: {errors} errors, {warnings} warnings"
+    return f"{totals}; not available here: {', '.join(unavailable)}." if unavailable else f"{totals}."

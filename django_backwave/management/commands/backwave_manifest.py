@@ -27,7 +27,7 @@ class Command(EscapingCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Declare the options, one of which may be given."""
+        """Declare the options, which are mutually exclusive."""
         add = parser.add_mutually_exclusive_group().add_argument
         add("--write", metavar="FILE", type=Path, help="Write it to this file.")
         add(

@@ -22,7 +22,7 @@ DAY = 24 * 3600.0  # seconds
 
 
 class Command(ShardedCommand):
-    """Deletes in slices, each in a transaction of its own."""
+    """Deletes in batches, each in its own transaction."""
 
     help = "Delete jobs that ended long ago, with their attempts. Workers do the same by themselves."
 
@@ -57,7 +57,7 @@ class Command(ShardedCommand):
         super().add_arguments(parser)
 
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
-        """Delete slice by slice until nothing old is left."""
+        """Delete in batches until nothing old is left."""
         using = usable_database(options["database"])
         if conf.shards() and not options["database"]:
             self.stdout.write(f"Only in {using!r}; --shard all prunes every shard.")
@@ -75,8 +75,8 @@ class Command(ShardedCommand):
             keys = forgettable(idle_for=idle_for, queues=queues, using=using)
             self._tell("Would delete", jobs, "Would forget", keys)
             return 0, {}
-        _in_slices(retention.prune_operations, using=using)  # they keep their jobs
-        now = clock.read(using)  # one instant for all slices, or they would delete more than is noted
+        _in_slices(retention.prune_operations, using=using)  # first, as operations keep their jobs alive
+        now = clock.read(using)  # one timestamp for all batches, or they would delete more than is recorded
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
             retention.note_early_prune(min(given) * DAY, queues=queues, using=using, now=now)
         total = _in_slices(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
@@ -93,12 +93,12 @@ class Command(ShardedCommand):
         return 0, {}
 
     def _tell(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:
-        told = f"{deleted} {counted(jobs, 'job')}."
-        self.stdout.write(f"{told} {forgot} {counted(keys, 'key')}." if keys else told)
+        line = f"{deleted} {counted(jobs, 'job')}."
+        self.stdout.write(f"{line} {forgot} {counted(keys, 'key')}." if keys else line)
 
 
 def _in_slices(prune: Callable[..., int], **options: Any) -> int:
-    """Prune slice by slice until there is nothing; return how many there were in all."""
+    """Call ``prune`` until it deletes nothing, and return the total number deleted."""
     total = 0
     while count := prune(**options):
         total += count

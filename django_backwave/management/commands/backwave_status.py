@@ -1,4 +1,4 @@
-"""``manage.py backwave_status``: queues, workers, and what nobody serves, for people and for alarms."""
+"""``manage.py backwave_status``: shows queues, workers and unserved work, for people and for alerting."""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -30,7 +30,7 @@ from django_backwave.store.reads.queues import MOST
 #: A bound that no count reaches.
 ALL = 10**15
 
-#: What is warned of without any option. The tables show dead jobs, and that no worker is alive.
+#: The rules that warn without any option. The tables already show dead letters and the lack of workers.
 _WARNED = [name for name in rules.WATCHED if name not in ("given-up", "no-worker")]
 
 
@@ -38,7 +38,7 @@ _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "de
 
 
 class Command(AnsweringCommand, ShardedCommand):
-    """Prints the overview; ends with 1 if a threshold given is exceeded."""
+    """Prints the overview, and exits with 1 if a given threshold is exceeded."""
 
     help = "Show queues, workers, schedules and what nobody serves. Exits with 1 if a threshold is exceeded."
 
@@ -83,7 +83,7 @@ class Command(AnsweringCommand, ShardedCommand):
         )
 
     def handle(self, **options: Any) -> None:
-        """Report or alert. An alert prints nothing, because cron would mail that."""
+        """Print the status, or send alerts. ``--alert`` prints nothing, because cron would mail it."""
         if not options["alert"]:
             super().handle(**options)
         elif rules.thresholds_of(options) or any(map(options.get, ("json", "exact", "database", "shards"))):
@@ -97,29 +97,29 @@ class Command(AnsweringCommand, ShardedCommand):
 
     @skipping()
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
-        """Read and judge one database."""
+        """Read one database's status, and compare it with the thresholds."""
         thresholds, bounds = rules.thresholds_of(options), _bounds(options)
-        figures = Figures(usable_database(options["database"]), bounds, is_main=True)
-        found, (beyond, others) = numbers(figures), _verdicts(figures, thresholds)
+        metrics = Figures(usable_database(options["database"]), bounds, is_main=True)
+        found, (beyond, others) = numbers(metrics), _verdicts(metrics, thresholds)
         problems, warnings = _texts(beyond, others)
-        # The table counts dead jobs without a warning, so one of them is named in any case.
-        asks = [(figures, partial(_ask_also_about_dead_letters, figures, [*beyond, *others]))]
+        # The table counts dead letters without a warning, so always name one of them in the hint.
+        why_hints = [(metrics, partial(_ask_also_about_dead_letters, metrics, [*beyond, *others]))]
         for using in other_databases(options["database"]):
-            other, away = Figures(using, bounds), ["The database does not answer."]
+            other, unreachable = Figures(using, bounds), ["The database does not answer."]
             verdicts = other.read(partial(_verdicts, other, thresholds))
-            theirs = verdicts and _texts(*verdicts)
+            other_texts = verdicts and _texts(*verdicts)
             if verdicts and any(verdicts):
-                asks.append((other, partial(ask_why, chain(*verdicts), using)))
-            if theirs is None and not other.absent:
-                theirs = (away, []) if thresholds else ([], away)
-            for ours, texts in zip((problems, warnings), theirs or (), strict=False):
-                ours += (f"{using}: {text}" for text in texts)
-        if options["shards"]:  # they go to standard error, without the shard's heading
-            problems = [f"{figures.using}: {text}" for text in problems]
+                why_hints.append((other, partial(ask_why, chain(*verdicts), using)))
+            if other_texts is None and not other.absent:
+                other_texts = (unreachable, []) if thresholds else ([], unreachable)
+            for collected, texts in zip((problems, warnings), other_texts or (), strict=False):
+                collected += (f"{using}: {text}" for text in texts)
+        if options["shards"]:  # problems go to standard error, which lacks the shard's heading
+            problems = [f"{metrics.using}: {text}" for text in problems]
         if not options["json"]:
             self._name_shard(options["database"])
             self._show(found, warnings, problems)
-            for text in filter(None, (where.read(ask) for where, ask in asks)):
+            for text in filter(None, (source.read(hint) for source, hint in why_hints)):
                 self.stdout.write(text)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
@@ -156,26 +156,26 @@ class Command(AnsweringCommand, ShardedCommand):
 
 
 def _bounds(options: dict[str, Any]) -> Bounds:
-    """Return where counts end. No bound may hide an alarm, and programs get a number for every queue."""
+    """Return the bounds for counting. No bound may hide an alarm, and JSON has a count for every queue."""
     most = ALL if options["exact"] else max(MOST, (options["max_due"] or 0) + 1)
     dead = ALL if options["json"] or options["max_dead"] is not None else most
     names = ALL if options["require_served"] or options["exact"] else MOST
     return Bounds(due=most, later=most, waiting=ALL, dead=dead, names=names)
 
 
-def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[Concern], list[Concern]]:
-    """Return the problems, and what else needs attention. Jobs that are paused or due later count here."""
-    found = list(rules.found(figures, dict.fromkeys([*rules.asked(thresholds), *_WARNED])))
+def _verdicts(metrics: Figures, thresholds: rules.Thresholds) -> tuple[list[Concern], list[Concern]]:
+    """Return the concerns that exceed a threshold, and the warnings. Paused and later jobs count too."""
+    found = list(rules.found(metrics, dict.fromkeys([*rules.asked(thresholds), *_WARNED])))
     problems = list(rules.beyond(found, thresholds, excuse=False))
-    told = {id(each) for each in problems}
-    others = [each for each in found if id(each) not in told and _is_warning(each)]
+    problem_ids = {id(each) for each in problems}
+    others = [each for each in found if id(each) not in problem_ids and _is_warning(each)]
     return _worst(problems), others
 
 
-def _ask_also_about_dead_letters(figures: Figures, shown: list[Concern]) -> str:
-    """Return the jobs to ask about, after a line that says what is wrong with those that have none yet."""
+def _ask_also_about_dead_letters(metrics: Figures, shown: list[Concern]) -> str:
+    """Return the ``backwave_why`` hint, preceded by a line for each queue's dead letters not yet shown."""
     texts = {each.text for each in shown}
-    unexplained = (each for each in rules.found(figures, ["given-up"]) if each.text not in texts)
+    unexplained = (each for each in rules.found(metrics, ["given-up"]) if each.text not in texts)
     dead = list(islice(unexplained, max(0, MOST_NAMED - len(shown))))
     return "\n".join([*(each.text for each in dead), ask_why([*shown, *dead])])
 
@@ -185,14 +185,14 @@ def _texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], l
 
 
 def _is_warning(concern: Concern) -> bool:
-    """Whoever asks for the status wants to know of a pause or a missing worker from its first second."""
+    """Whether to warn of a concern. The status warns of a pause or a missing worker without any delay."""
     return concern.rule in _WARNED and (
         concern.word == "unserved" or rules.needs_attention(concern, {"max_paused": rules.ANY})
     )
 
 
 def _worst(concerns: list[Concern]) -> list[Concern]:
-    """Of a queue's oldest job and an older paused one, keep the latter."""
+    """Drop the concern about a queue's oldest job if the queue has an even older paused job."""
     older = {each.queue for each in concerns if each.rule == "late" and each.excused}
     return [each for each in concerns if each.rule != "late" or each.excused or each.queue not in older]
 
@@ -233,7 +233,7 @@ def _schedule_table(schedules: list[dict[str, Any]]) -> str:
     rows = [
         [
             visible(each["name"]),
-            each["source"] + ", overridden" * each["overridden"],
+            each["source"] + (", overridden" if each["overridden"] else ""),
             visible(each["rule"]),
             *(f"{at:%Y-%m-%d %H:%M:%S}" if at else "-" for at in (each["last_at"], each["next_at"])),
             each["condition"],

@@ -31,7 +31,7 @@ class Command(AnsweringCommand):
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
 
     def handle(self, **options: Any) -> None:
-        """Ask, and print the answer."""
+        """Find the reasons for a job or a schedule, and print them."""
         job, name, using = options["id"], options["schedule"], options["database"]
         if (job is None) == (name is None):
             raise CommandError("Give either a job's ID or --schedule NAME.", returncode=2)
@@ -40,7 +40,7 @@ class Command(AnsweringCommand):
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         except (DatabaseError, ConnectionDoesNotExist):
-            usable_database(using)  # only now, because it would wait for a locked table
+            usable_database(using)  # for a clearer error; not earlier, as it would wait for a locked table
             raise
         self.stdout.write(_json(answer) if options["json"] else _text(answer))
         if answer.act:
