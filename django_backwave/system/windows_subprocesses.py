@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ctypes import c_size_t, c_uint64, wintypes
+from typing import Self
 
 #: The exit code given to a killed process. It is the code that a POSIX shell shows for SIGKILL.
 KILLED = 137
@@ -77,7 +78,7 @@ class Memory(ctypes.Structure):
     )
 
     @classmethod
-    def of(cls, pid: int) -> "Memory":
+    def of(cls, pid: int) -> Self:
         """Return a process's counters, which are all zero if it has exited."""
         memory = cls()
         with suppress(OSError), _opened(pid, _QUERY) as process:

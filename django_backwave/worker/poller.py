@@ -205,7 +205,8 @@ class Poller(Watched):
         worker, using = runtime.name, runtime.using
         match command:
             case Scan(queues):
-                self._chores.sweep_if_draining()  # or ``--drain`` would exit before the sweep made jobs due
+                # Sweep first, or ``--drain`` would exit before the sweep has made jobs due.
+                self._chores.sweep_if_draining()
                 due, may_have_lanes = scan(queues, using=using)
                 # The driver treats a queue's lanes, where its limited jobs wait, as one more queue.
                 due |= self._lanes.scan(queues, may_have_lanes=may_have_lanes)

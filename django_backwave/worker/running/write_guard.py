@@ -146,8 +146,8 @@ def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context
     elif connection.alias == transaction.using and (is_write(sql) or sql in _LOCKS):
         transaction.refuse(
             f"This handler writes to {transaction.using!r} by a second connection, which would commit "
-            f"outside its transaction, and again at each attempt. {_remedy()} For a write that should commit "
-            "by itself, use another alias."
+            f"outside its transaction, and again at each attempt. {_remedy()} "
+            "For a write that should commit by itself, use another alias."
         )
     elif transaction.excludes(connection.alias, sql):
         return transaction.guard_other_alias(run, sql, params, many, context)
