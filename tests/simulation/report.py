@@ -68,7 +68,7 @@ SITUATIONS = frozenset(
         "told to stop before it began",
         "told to stop: cancel requested",
         "told to stop: lease lost",
-        "told to stop: timeout",
+        "told to stop: time-out",
         "told to stop: worker is shutting down",
         "too late to start: found by a claim",
         "too late to start: found by a sweep",

@@ -82,7 +82,7 @@ class TestOptions:
         runs = scene.start(code, until=DAY, timeout=100)
 
         assert (scene.end, scene.calls["ship"]) == (("succeeded", [True, False]), tries)
-        assert f"timeout of {options.get('timeout', 100)} s" in runs[-1].result.steps()[1].error
+        assert f"time-out of {options.get('timeout', 100)} s" in runs[-1].result.steps()[1].error
 
     def test_without_options_it_dead_letters_the_job(self, plain, clock):
         code = ship_or_refund(plain, lambda _: lambda: clock.advance(seconds=200))
