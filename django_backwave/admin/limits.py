@@ -54,15 +54,15 @@ else:
 #: The rows of each table on a limit's page.
 SHOWN = 20
 
-_GATE = (_("Running"), _("Pace"), _("Closed until"), _("Waiting"))
+_GATE = (_("Running"), _("Rate"), _("Closed until"), _("Waiting"))
 
 
 class NumbersForm(forms.Form):
     """An operator's numbers. An empty field goes back to the code's."""
 
-    at_once = WholeField(label=_("At once"), required=False)
+    at_once = WholeField(label=_("Concurrency"), required=False)
     starts = WholeField(label=_("Starts"), required=False)
-    per = FractionField(label=_("Per seconds"), required=False)
+    per = FractionField(label=_("Period in seconds"), required=False)
 
     def clean(self) -> None:
         """Check them as ``operations.set_limit`` does."""
@@ -95,7 +95,7 @@ class LimitAdmin(ReadOnlyAdmin):
         ]
         unknown = display.badge(_("seen by no worker"), "warn")
         rows += [(name, unknown, "", "", f"{waiting[name]:,}", "") for name in waiting if name not in rules]
-        table = Table(_("Limits"), dict.fromkeys((_("Limit"), *_GATE, _("Numbers")), TEXT), rows)
+        table = Table(_("Limits"), dict.fromkeys((_("Limit"), *_GATE, _("Settings")), TEXT), rows)
         return self.render(request, "limits", _("Limits"), table=table)
 
     def changeform_view(
@@ -124,7 +124,7 @@ class LimitAdmin(ReadOnlyAdmin):
         form = NumbersForm(request.POST if posted else None, initial=initial)
         if posted and (changed := _operate(request, gate.row.key, form)) is not None:
             if changed:
-                text = _("The limit is changed. Running jobs go on.")
+                text = _("The limit is changed. Running jobs continue.")
                 messages.success(request, databases.only_here(self.admin_site, text))
             else:
                 messages.warning(request, _("Nothing was changed."))
@@ -149,8 +149,8 @@ class LimitAdmin(ReadOnlyAdmin):
         values = (*_cells(gate, places.count()), f"{sum(count for *_names, count in lanes):,}")
         facts = [
             *zip(_GATE, values, strict=True),
-            (_("Numbers"), _set_by(rows.get(key), rule)),
-            (_("Code says"), _in_words(core_limits.Numbers(rule.at_once, rule.starts, rule.per))),
+            (_("Settings"), _set_by(rows.get(key), rule)),
+            (_("In the code"), _in_words(core_limits.Numbers(rule.at_once, rule.starts, rule.per))),
         ]
         facts += self._together_with(gate)
         tables = [self._tenants(gate, lanes)] if gate.row.each else []
@@ -161,12 +161,10 @@ class LimitAdmin(ReadOnlyAdmin):
                 for lane, queue, _count in lanes[:SHOWN]
             )
             tables += [
-                self._jobs(
-                    request, _("Who holds places"), [place.job_id for place in places[:SHOWN]], gate.at
-                ),
+                self._jobs(request, _("Running jobs"), [place.job_id for place in places[:SHOWN]], gate.at),
                 self._jobs(
                     request,
-                    _("Who waits first in the longest lanes"),
+                    _("Next jobs in the longest lanes"),
                     [pk for ids in heads for pk in ids],
                     gate.at,
                 ),
@@ -186,7 +184,7 @@ class LimitAdmin(ReadOnlyAdmin):
         }
         others = limit_reads.gates(sorted(names - {name}), gate.at, using=using)
         shown = (
-            (self._link(each), "" if its.row.each or its.room(1) else display.badge(_("shut now"), "warn"))
+            (self._link(each), "" if its.row.each or its.room(1) else display.badge(_("blocked now"), "warn"))
             for each, its in others.items()
         )
         return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
@@ -299,13 +297,13 @@ def _pace(numbers: core_limits.Numbers) -> str:
 
 
 def _in_words(numbers: core_limits.Numbers) -> Any:
-    at_once = _("%(most)s at once") % {"most": numbers.at_once} if numbers.at_once else ""
-    return ", ".join(filter(None, [at_once, _pace(numbers)])) or _("no numbers")
+    at_once = _("%(most)s at a time") % {"most": numbers.at_once} if numbers.at_once else ""
+    return ", ".join(filter(None, [at_once, _pace(numbers)])) or _("unlimited")
 
 
 def _set_by(*rows: Limit | None) -> Any:
     if rows[-1] and rows[-1].jobs == []:
-        return display.badge(_("in no code any more"), "quiet")
+        return display.badge(_("no longer in the code"), "quiet")
     for row in rows:
         if row and (row.set_at_once is not None or row.set_starts):
             return _("set by %(actor)s") % {"actor": row.set_by or _("the application")}

@@ -22,6 +22,8 @@ def mail_admins(digest: Digest) -> None:
     try:
         addresses = admin_addresses()
     except ImproperlyConfigured as error:
-        raise ImproperlyConfigured(f"{error}, so an alert would reach nobody. List an address.") from None
+        raise ImproperlyConfigured(
+            f"{error}, so an alert would reach nobody. List an email address."
+        ) from None
     subject = f"{settings.EMAIL_SUBJECT_PREFIX}{digest.subject}"
     mail.send_mail(subject, digest.text, settings.SERVER_EMAIL, addresses)

@@ -81,7 +81,7 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
         subject = _("All is well again")
     parts = [
         _part(_("New:"), [each for each in new if each.told_at is None]),
-        _part(_("Now in all:"), [each for each in new if each.told_at is not None]),
+        _part(_("Now in total:"), [each for each in new if each.told_at is not None]),
         _part(_("Still open:"), still),
         _part(_("Resolved:"), resolved),
     ]

@@ -58,7 +58,7 @@ def look(*, rest: float = 0.0, after_drain: bool = False, shared: SharedConnecti
     except (Exception, SystemExit, CancelledError) as error:
         # In an outage each worker comes here each minute, and an ERROR might be mailed.
         level = logging.WARNING if is_of_database(error) or isinstance(error, DigestWaits) else logging.ERROR
-        line = "action=alert_failed error=%s: the next look tries again"
+        line = "action=alert_failed error=%s: the next check tries again"
         logger.log(level, line, type(error).__name__, exc_info=error)
         return False
     return True

@@ -39,7 +39,7 @@ class Link:
         return [error] * len(messages)
 
     def _is_away(self, error: BaseException) -> None:
-        logger.warning("action=link_away error=%s: messages wait, and other jobs go on", error)
+        logger.warning("action=link_away error=%s: messages wait, and other jobs continue", error)
         self.away_since = self.away_since or clock.monotonic()
         self._changed()
 

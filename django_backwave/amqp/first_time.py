@@ -53,4 +53,4 @@ def id_as_text(value: object, what: str) -> str:
     """Return a message's id as text. An empty one is refused: it would make all messages copies."""
     if isinstance(value, str | int | UUID) and not isinstance(value, bool) and str(value).strip():
         return str(value)
-    raise InvalidMessage(f"{what} must be a text, a whole number or a UUID, got {shown(value)}.")
+    raise InvalidMessage(f"{what} must be a string, a whole number or a UUID, got {shown(value)}.")

@@ -76,7 +76,7 @@ def has_listeners(signal: Signal) -> bool:
 
 SET_TASKS = (
     'Set TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}. If tasks are '
-    "meant to run at once, name ImmediateBackend there."
+    "meant to run immediately, name ImmediateBackend there."
 )
 
 

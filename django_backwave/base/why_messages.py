@@ -77,7 +77,7 @@ class Wording(NamedTuple):
 
 
 _REQUEUE = _("Requeue it if the work is still wanted.")
-_RUN_NOW = _("To start it at once, use Run now.")
+_RUN_NOW = _("To start it immediately, use Run now.")
 _START = _("Start a worker: manage.py backwave_worker")
 _SOONER = _("To start it sooner, add workers or raise its priority.")
 _ONE_WRITER = _("On SQLite, more workers don't help atomic jobs.")
@@ -334,7 +334,7 @@ WORDINGS = {
     ),
     "after-cancelled/gone": Wording(
         _("It was cancelled because it comes after the job %(job)s, which is gone."),
-        _("Enqueue the work anew if it is still wanted."),
+        _("Enqueue the work again if it is still wanted."),
     ),
     "after-cancelled/discarded": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was discarded."),
@@ -358,22 +358,22 @@ WORDINGS = {
         act=True,
     ),
     "limit-stopped": Wording(
-        _("An operator has set the limit %(limit)s to none at once."),
+        _("An operator has set the limit %(limit)s to a concurrency of 0."),
         _("Change it on the page Limits."),
         act=True,
     ),
     "limit-closed": Wording(
-        _("The limit %(limit)s is closed until %(until)s, because a handler was told to slow down."),
+        _("The limit %(limit)s is closed until %(until)s, because a handler raised SlowDown."),
         _("If the other side is ready, open it on the page Limits."),
     ),
-    "limit-closed/pace": Wording(_("The pace of the limit %(limit)s allows the next start in %(time)s.")),
+    "limit-closed/pace": Wording(_("The rate of the limit %(limit)s allows the next start in %(time)s.")),
     "limit-full": Wording(
         _("The limit %(limit)s is full: %(count)s running, the longest for %(time)s."),
-        _("See the job %(job)s, or allow more at once."),
+        _("See the job %(job)s, or raise the limit."),
     ),
     "limit-full/behind": Wording(
         _("The queue %(queue)s is behind its limit %(limit)s, which is full: a job has waited for %(time)s."),
-        _("Look at the jobs that hold its places, or allow more at once. More workers won't help."),
+        _("Look at the jobs that hold its places, or raise the limit. More workers won't help."),
         act=True,
     ),
     "limit-turn": Wording(
@@ -427,7 +427,7 @@ WORDINGS = {
     ),
     "receiving": Wording(
         _("It waits for the event “%(event)s”, for another %(time)s at most."),
-        _("It goes on when that event is sent, or when the time is up."),
+        _("It continues when that event is sent, or when the time is up."),
     ),
     "queue-paused": Wording(
         _("The queue %(queue)s has been paused for %(time)s."),
@@ -456,9 +456,9 @@ WORDINGS = {
     "database-locked": Wording(
         _("A transaction holds SQLite's write lock, which keeps all workers out."),
         _(
-            "See to it first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
+            "Fix this first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
             "long atomic job, end it: a frozen worker with kill -9, or a shell's transaction. The other "
-            "workers only seem dead, and go on by themselves."
+            "workers only seem dead, and continue by themselves."
         ),
         act=True,
     ),
@@ -488,7 +488,7 @@ WORDINGS = {
         ),
         _(
             "Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined. "
-            "After the deploy it runs at its next attempt, or at once with Run now."
+            "After the deploy it runs at its next attempt, or immediately with Run now."
         ),
         act=True,
     ),
@@ -504,7 +504,7 @@ WORDINGS = {
     ),
     "link-away": Wording(
         _("No worker has reached RabbitMQ for %(time)s. Messages wait until it is back."),
-        _("Look for action=link_away in the workers' logs, and see to RabbitMQ or BACKWAVE['RABBITMQ']."),
+        _("Look for action=link_away in the workers' logs, and check RabbitMQ or BACKWAVE['RABBITMQ']."),
         act=True,
     ),
     "sequence-stuck": Wording(
@@ -524,20 +524,20 @@ WORDINGS = {
         act=True,
     ),
     "slots-busy": Wording(
-        _("Every slot of the workers that could take it is busy (%(slots)s in all)."),
+        _("Every slot of the workers that could take it is busy (%(slots)s in total)."),
         _("To start it sooner, add workers."),
     ),
     "slots-busy/by": Wording(
         _(
-            "Every slot of the workers that could take it is busy (%(slots)s in all). The job %(job)s "
+            "Every slot of the workers that could take it is busy (%(slots)s in total). The job %(job)s "
             "(%(name)s) has run longest, for %(time)s."
         ),
         _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
     ),
     "slots-busy/stalled": Wording(
         _(
-            "Every slot of the workers that could take it is busy (%(slots)s in all). Of the jobs that show "
-            "no progress, the job %(job)s (%(name)s) has run longest, for %(time)s."
+            "Every slot of the workers that could take it is busy (%(slots)s in total). Of the jobs that "
+            "show no progress, the job %(job)s (%(name)s) has run longest, for %(time)s."
         ),
         _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
     ),
@@ -588,7 +588,7 @@ WORDINGS = {
     ),
     "unsent": Wording(
         _("A message to RabbitMQ has been unsent for %(time)s."),
-        _("See to RabbitMQ, and to the workers of the queue messages."),
+        _("Check RabbitMQ, and the workers of the queue messages."),
         act=True,
     ),
     "undelivered": Wording(
@@ -646,7 +646,7 @@ WORDINGS = {
     "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),
     "schedule-blocked/long": Wording(
         _("The schedule %(name)s has skipped its times for %(time)s, because its job %(job)s is unfinished."),
-        _("See to that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
+        _("Check that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
         act=True,
     ),
     "schedule-given-up": Wording(_("Its last job, %(job)s, is a dead letter.")),

@@ -20,8 +20,8 @@ def check_alerts(**_: Any) -> list[CheckMessage]:
     return [
         Warning(
             f"Alerts would reach nobody, because {cause}.",
-            hint="Set ADMINS and a backend that sends mail at once, or name a function of your own in ALERT. "
-            "manage.py sendtestemail --admins tries the backend.",
+            hint="Set ADMINS and a backend that sends mail directly, or name a function of your own in "
+            "ALERT. manage.py sendtestemail --admins tries the backend.",
             id="django_backwave.W040",
         )
     ]

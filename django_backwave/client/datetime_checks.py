@@ -87,7 +87,7 @@ def checked_instant(value: object, what: str) -> datetime:
     try:
         return to_utc(value)
     except (OverflowError, ValueError):
-        raise ValueError(f"{what} must be an instant that exists in UTC, got {shown(value)}.") from None
+        raise ValueError(f"{what} must be a datetime that exists in UTC, got {shown(value)}.") from None
 
 
 def _in_utc(value: datetime, what: str) -> datetime:
@@ -100,5 +100,5 @@ def _in_utc(value: datetime, what: str) -> datetime:
         return to_utc(value)
     except (OverflowError, ValueError):
         raise InvalidJob(
-            f"{what} must be an instant that exists in UTC, between the years 1 and 9999; got {shown(value)}."
+            f"{what} must be a datetime that exists in UTC, between the years 1 and 9999; got {shown(value)}."
         ) from None

@@ -55,12 +55,13 @@ def as_steps(value: Any, what: str) -> tuple[str, ...]:
     """Return the ``steps`` of ``@job``. Only a word with options stays a Step. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
         raise InvalidJob(
-            f'{what} must be a list or tuple of words, got {shown(value)}. For example: ["charge", "ship"].'
+            f"{what} must be a list or tuple of step names, got {shown(value)}. "
+            'For example: ["charge", "ship"].'
         )
     words: dict[str, str] = {}
     for each in value:
         has_options = isinstance(each, Step) and (each.timeout or each.max_attempts)
-        word = each if has_options else check_step_word(each, f"A word in {what}")
+        word = each if has_options else check_step_word(each, f"A name in {what}")
         if word in words and (has_options or isinstance(words[word], Step)):
             raise InvalidJob(f"{what} has {str(word)!r} twice, and so two sets of options. Name it once.")
         words[word] = word

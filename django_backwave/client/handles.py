@@ -85,12 +85,12 @@ class JobHandle:
         of a version that this release does not know.
         """
         if not isinstance(text, str):
-            raise InvalidHandle(f"A handle is read from the text that dumps() returned, got {shown(text)}.")
+            raise InvalidHandle(f"A handle is read from the string that dumps() returned, got {shown(text)}.")
         try:
             values = Signer(salt=SALT).unsign_object(text)
         except BadSignature:
             raise InvalidHandle(
-                "This handle's signature is invalid: the text was changed or cut off, or SECRET_KEY has "
+                "This handle's signature is invalid: the string was changed or cut off, or SECRET_KEY has "
                 "changed (SECRET_KEY_FALLBACKS keeps old handles readable)."
             ) from None
         return cls(**_checked(values))
@@ -155,7 +155,7 @@ def _checked(values: Any) -> dict[str, Any]:
     found = {name: values.get(name) for name in ("id", *_READ)}
     if not all(isinstance(found[name], kind) for name, kind in _READ.items()) or not _is_id(found["id"]):
         raise InvalidHandle(
-            "This handle has a valid signature, but doesn't describe a job. Use only text that "
+            "This handle has a valid signature, but doesn't describe a job. Use only a string that "
             "dumps() returned."
         )
     return found

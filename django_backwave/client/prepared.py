@@ -130,7 +130,7 @@ class PreparedEnqueue:
             whole = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:
             raise InvalidJob(
-                f"{shown(text)} is not a prepared enqueue. Pass the text that dumps() returned."
+                f"{shown(text)} is not a prepared enqueue. Pass the string that dumps() returned."
             ) from error
         if not whole:
             raise InvalidJob(

@@ -61,7 +61,7 @@ def of_parents(task: BackWaveTask) -> str:
     if len(told) > 1:
         raise InvalidJob(
             f"{task.job_name} can't come after jobs in several shards, here {told[0]!r} and {told[1]!r}. "
-            "Enqueue a job for each shard, or keep all of them in one with using(database=...)."
+            "Enqueue one job per shard, or keep all of them in one with using(database=...)."
         )
     if told or not task.after or task.database or conf.chosen.get() or (_busy() and not task.outbox):
         return next(iter(told), "")

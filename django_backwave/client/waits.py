@@ -262,7 +262,7 @@ class _Wait:
         return self._pacing.pause(now, listening=self._listening, chance=chance)
 
     def _lost(self) -> None:
-        logger.debug("action=notify_failed job=%s: the wait goes on by polling", self._id, exc_info=True)
+        logger.debug("action=notify_failed job=%s: the wait continues by polling", self._id, exc_info=True)
         self._stop_listening()
 
     def _stop_listening(self) -> None:

@@ -34,7 +34,7 @@ def _of_the_broker() -> Iterator[Result]:
 
         depths = survey(broker, declared()) if (broker := configured()) else {}
     except (BrokerUnavailable, ImportError, ImproperlyConfigured) as error:
-        remedy = "Run manage.py check, and see to RabbitMQ. Messages wait until it is back."
+        remedy = "Run manage.py check, and make sure that RabbitMQ is up. Messages wait until it is back."
         yield _result("rabbitmq", Severity.WARNING, f"cannot be used: {str(error).rstrip('.')}.", remedy)
         return
     yield _result("rabbitmq", Severity.OK, f"{broker} accepts the login.")

@@ -59,7 +59,7 @@ def _after_write_lock(results: list[Result]) -> list[Result]:
     if lock is None:
         return results
     return [
-        replace(each, remedy=f"See to {lock.check} first. If this remains: {each.remedy}")
+        replace(each, remedy=f"Fix {lock.check} first. If this remains: {each.remedy}")
         if each is not lock and each.severity is Severity.WARNING and each.remedy
         else each
         for each in results
@@ -72,7 +72,7 @@ def _check_others(elsewhere: Sequence[Figures]) -> Iterator[Result]:
             check="other-databases",
             severity=Severity.WARNING,
             text=" ".join(f"{using}: The database does not answer." for using in away),
-            remedy="The other checks may miss the jobs there. See to the server and the way to it; "
+            remedy="The other checks may miss the jobs there. Check the server and the network; "
             f"backwave_doctor --database {away[0]} shows the error.",
         )
 

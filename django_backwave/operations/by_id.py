@@ -241,7 +241,7 @@ def _id(value: object) -> UUID:
         with suppress(ValueError):
             return UUID(value)
     kind = ValueError if isinstance(value, str) else TypeError
-    raise kind(f"A job's id is a UUID, or its text as a result's id is; got {shown(value)}.")
+    raise kind(f"A job's id is a UUID, or its string form, such as a result's id; got {shown(value)}.")
 
 
 def _is_priority(value: object) -> bool:

@@ -45,7 +45,7 @@ def set_limit(
 
     numbers = limits.checked_numbers(at_once, starts, per, f"set_limit({shown(name)})", fewest=0)
     if numbers == Numbers():
-        raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes numbers.")
+        raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes an override.")
     using = placement.for_operation(using, "set_limit()")
     key = limit_names.key_of(name, each, using)
     limit_names.log(key, limit_names.doubts(key, using))

@@ -31,7 +31,7 @@ def backwave_progress(context: template.Context, job: object, *, reload: bool = 
     except ValueError:
         raise ValueError(
             f"backwave_progress takes a job's id, result or handle, got {shown(job)}. "
-            "Read a handle's text with JobHandle.loads() first."
+            "Read a handle's string with JobHandle.loads() first."
         ) from None
     shard = shards.known(placement.of_job(job_id, getattr(job, "database", None)))
     values = {

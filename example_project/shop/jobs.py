@@ -239,4 +239,4 @@ def publish_prices(day: date) -> None:
 @job(queue_name="prices")
 def tell_buyers(region: str) -> None:
     """Stand for the work that comes last."""
-    logger.info("The buyers of the %s are told", region)
+    logger.info("The buyers of the %s are notified", region)

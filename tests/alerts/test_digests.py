@@ -98,7 +98,7 @@ def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
     assert len(inbox.minutes()) == 1
     dead(now=clock.now)
     [digest] = inbox.minutes(2, is_served=False)
-    assert ("No worker is alive" in digest.subject, "Now in all:\n- 2 jobs" in digest.text) == (True, True)
+    assert ("No worker is alive" in digest.subject, "Now in total:\n- 2 jobs" in digest.text) == (True, True)
 
 
 def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
@@ -286,7 +286,7 @@ def test_a_tenant_is_left_out(inbox, clock):
 
     [digest] = inbox.minutes(2)
 
-    assert ("the limit export to none" in digest.text, "s3cret" in digest.text) == (True, False)
+    assert ("the limit export to a concurrency of 0" in digest.text, "s3cret" in digest.text) == (True, False)
 
 
 @pytest.mark.parametrize(("interval", "runs"), [(20, 4), (60, 2), (300, 1), (86_400, 1)])

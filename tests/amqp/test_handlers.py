@@ -304,7 +304,7 @@ def test_status_and_metrics_show_the_copies(payments):
     call_command("backwave_status", stdout=(output := StringIO()))
     [metric] = [each for each in BackWaveCollector().collect() if each.name == "backwave_message_copies"]
 
-    assert "Copies left out of payments: 6, of which with other content: 2." in output.getvalue()
+    assert "Duplicates skipped in payments: 6, with different content: 2." in output.getvalue()
     found = {
         each.labels["content"]: each.value for each in metric.samples if "payments" in each.labels.values()
     }

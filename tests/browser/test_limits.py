@@ -24,7 +24,7 @@ def test_stop_the_gateway_and_let_it_go_on(browser, shop):
         open_in_admin(browser, shop, PAGE)
         shoot(browser, "61-limit")
         browser.click('#content-main a[href*="/job/"]')
-        assert "to none at once" in browser.text("#content-main")
+        assert "to a concurrency of 0" in browser.text("#content-main")
         shoot(browser, "62-limited-job")
     finally:  # other tests share the shop
         open_in_admin(browser, shop, PAGE)

@@ -142,7 +142,7 @@ def test_it_can_be_read_without_scripts(overview):
     overview.command("Emulation.setScriptExecutionDisabled", value=True)
     try:
         overview.open(overview.one('[href="?span=day"]').get_attribute("href"))
-        assert "Done an hour" in overview.text("#bw-work")
+        assert "Jobs per hour" in overview.text("#bw-work")
         assert not overview.one("#bw-refresh").is_displayed()
     finally:
         overview.command("Emulation.setScriptExecutionDisabled", value=False)

@@ -108,7 +108,7 @@ class TestAsText:
 
     @pytest.mark.parametrize("text", [None, 7, b"bytes", handle()])
     def test_what_is_no_text_is_refused(self, text):
-        with pytest.raises(InvalidHandle, match="read from the text that dumps"):
+        with pytest.raises(InvalidHandle, match="read from the string that dumps"):
             JobHandle.loads(text)
 
     def test_it_is_an_error_of_ours_and_of_the_value(self):

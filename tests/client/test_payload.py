@@ -227,7 +227,7 @@ def test_without_time_zones_an_aware_time_is_refused(settings):
     ],
 )
 def test_an_instant_out_of_range_is_refused(at):
-    with pytest.raises(InvalidJob, match="must be an instant that exists in UTC, between the years 1"):
+    with pytest.raises(InvalidJob, match="must be a datetime that exists in UTC, between the years 1"):
         datetime_checks.instant_of(at, WHERE)
 
 
@@ -236,7 +236,7 @@ def test_a_local_time_out_of_range_is_refused(settings, at):
     settings.USE_TZ = False
     settings.TIME_ZONE = "Asia/Karachi" if at is datetime.min else "America/New_York"
 
-    with pytest.raises(InvalidJob, match="must be an instant that exists in UTC"):
+    with pytest.raises(InvalidJob, match="must be a datetime that exists in UTC"):
         datetime_checks.instant_of(at, WHERE)
 
 

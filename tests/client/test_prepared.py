@@ -271,7 +271,7 @@ def test_its_repr_keeps_arguments_out_of_logs():
 
 @pytest.mark.parametrize("text", ["", "7", "null", "[]", "{}", '{"version":1}', "[" * 99_999, None, b"\xff"])
 def test_what_is_no_prepared_enqueue(text):
-    with pytest.raises(InvalidJob, match=r"is not a prepared enqueue\. Pass the text that dumps"):
+    with pytest.raises(InvalidJob, match=r"is not a prepared enqueue\. Pass the string that dumps"):
         PreparedEnqueue.loads(text)
 
 

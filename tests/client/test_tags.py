@@ -68,7 +68,7 @@ def test_tags_belong_to_the_copy_and_replace_those_before():
         ([("customer", None)], "A tag is a label"),
         ([("customer", 7)], "A tag's value must be a string, got 7"),
         (["x" * 101], "A label must have 1 to 100 characters, got 101"),
-        ([("n", str(n)) for n in range(51)], "At most 50 tags can be given at once, got 51"),
+        ([("n", str(n)) for n in range(51)], "At most 50 tags can be given in one call, got 51"),
     ],
 )
 def test_what_is_no_tag_is_refused_before_any_sql(tags, message, django_assert_num_queries):

@@ -114,7 +114,7 @@ def test_seconds_that_are_over_before_run_after_are_refused():
             enqueue()
         assert str(caught.value) == (
             f"expires of {ECHO} counts from the enqueue, and is over before run_after: the job never runs; "
-            "got 600 seconds. Give an instant that is later than run_after."
+            "got 600 seconds. Give a datetime that is later than run_after."
         )
     handlers.echo.using(run_after=tomorrow, expires=timedelta(days=2)).enqueue()
     assert only_row().expires_at > only_row().due_at
@@ -140,7 +140,7 @@ def test_a_naive_instant_is_refused():
 def test_an_instant_that_does_not_exist_is_refused():
     far = datetime.max.replace(tzinfo=timezone.get_fixed_timezone(-600))
 
-    with pytest.raises(InvalidJob, match=rf"expires of {ECHO} must be an instant that exists in UTC"):
+    with pytest.raises(InvalidJob, match=rf"expires of {ECHO} must be a datetime that exists in UTC"):
         handlers.echo.using(expires=far)
 
 

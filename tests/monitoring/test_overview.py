@@ -188,7 +188,7 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     for text in ("and 7 more", "Last 7 days", "and 2 more"):
         html = follow(html, text)
     assert shown(html) == (12, 12)
-    assert "Done an hour" in html
+    assert "Jobs per hour" in html
     assert shown(follow(html, "Show fewer")) == (5, 12)
 
     monkeypatch.setattr(query_options, "MOST_OPENED", 11)
@@ -230,7 +230,7 @@ def test_the_numbers(superuser, settings, use_tz):
         ready(now=after(seconds), priority=seconds % 2)
 
     for span, total in (("nonsense", "80"), (" Day", "185"), ("week", "1,185")):
-        assert re.findall(r"(\S+) in all", section(superuser, "work", f"?span={span}")) == [total, "20"]
+        assert re.findall(r"(\S+) in total", section(superuser, "work", f"?span={span}")) == [total, "20"]
     assert "17:29: 80" in section(superuser, "work")
     assert section(superuser, "queues").endswith(
         "default 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
@@ -272,7 +272,7 @@ def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
     Worker.objects.update(started_at=after(90))
     counted(7), counted(100, ago=1)
 
-    assert "7 in all" in section(superuser, "work", "?span=start")
+    assert "7 in total" in section(superuser, "work", "?span=start")
 
 
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])

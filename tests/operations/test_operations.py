@@ -72,7 +72,7 @@ def test_what_no_column_can_hold_is_refused_before_any_sql(django_assert_num_que
             operations.reschedule([job_id], datetime(2030, 1, 1))
         with pytest.raises(TypeError, match="due_at must be a datetime, got '2030-01-01'"):
             operations.reschedule([job_id], "2030-01-01")
-        with pytest.raises(ValueError, match=r"A job's id is a UUID, or its text .* got 'nonsense'"):
+        with pytest.raises(ValueError, match=r"A job's id is a UUID, or its string form, .* got 'nonsense'"):
             operations.cancel(["nonsense"])
         with pytest.raises(TypeError, match=r"A job's id is a UUID, .* got 7"):
             operations.cancel([7])

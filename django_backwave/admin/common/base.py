@@ -220,7 +220,7 @@ class ReadOnlyAdmin(ModelAdmin):
         if 0 < len(full) + len(short) <= self.list_per_page:
             return queryset.filter(**{f"{self.search_column}__in": full}), False
         if full or short:
-            text = _("The search takes up to %(most)d ids at once, and this text has %(count)d.")
+            text = _("The search takes up to %(most)d ids at a time, and this text has %(count)d.")
             messages.warning(request, text % {"most": self.list_per_page, "count": len(full) + len(short)})
         # Not for Django's autocomplete, which asks at each key pressed.
         elif SEARCH_VAR in request.GET and not self.text_search(request, search_term):

@@ -115,7 +115,7 @@ class KeysetChangeList(ChangeList):
         try:
             start = self._start(walk)
         except ValueError:  # Django's own answer would be the list without any filter
-            messages.warning(request, _("The address names no page of this list. This is the first page."))
+            messages.warning(request, _("The URL names no page of this list. This is the first page."))
             start, forward = None, True
 
         def read() -> Page:

@@ -135,7 +135,7 @@ def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Opera
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
     if (chosen := _chosen(request.GET, request, model_admin)) is None:
-        raise BadRequest(f"Only valid filters by {', '.join(KNOWN)} can select all jobs at once.")
+        raise BadRequest(f"Only valid filters by {', '.join(KNOWN)} can select all matching jobs.")
     if request.method != "POST":
         if operation is CANCEL and _shuffles_ids(connections[jobs_database()]):
             text = _("This MariaDB release will miss some jobs. Upgrade it, or use cancel_matching().")

@@ -165,7 +165,7 @@ def _event(form: QueryDict, _job: Job) -> dict[str, Any]:
     except InvalidJob as error:
         raise ValidationError(str(error)) from error
     except (RecursionError, ValueError) as error:
-        reason = _("It must be JSON, so put a text in straight double quotes.")
+        reason = _("It must be JSON, so put a string in straight double quotes.")
         raise _refusal(_("Value"), typed, reason, '"ana", 7, true') from error
 
 

@@ -123,7 +123,7 @@ def _group(name: str, error: str | None, count: int, figures: Figures, viewer: V
     return [
         format_html('{}<span class="bw-below bw-error">{}</span>', title, error_label(error)),
         f"{count:,}",
-        charts.spark(hours, aloud=_("%(count)s in all") % {"count": f"{sum(hours):,}"})
+        charts.spark(hours, aloud=_("%(count)s in total") % {"count": f"{sum(hours):,}"})
         if any(hours)
         else NOTHING,
         _since(began, minute),

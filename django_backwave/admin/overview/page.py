@@ -53,7 +53,7 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
         own.read(partial(_add_numbers, context, own, viewer))
     gaps = [display.gap(figures) for figures in readers if figures.failed]
     if gaps and not context["lines"]:
-        context |= {"verdict": _("Nothing found in what was looked at"), "tone": "warn"}
+        context |= {"verdict": _("Nothing found in what was checked"), "tone": "warn"}
     context |= {
         "databases": databases.bar(site),
         "gaps": gaps,

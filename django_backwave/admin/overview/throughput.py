@@ -80,7 +80,7 @@ def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules
     rest = Number(more=not figures.heads.keys() <= backlogs.keys())
     return [
         Tile(
-            _("Done a minute"),
+            _("Jobs per minute"),
             rate(sum(hour[0][-5:]) / (4 + figures.at.second / 60)),
             _("over the last 5 minutes"),
         ),
@@ -133,13 +133,13 @@ def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, An
         if (at.minute if by_minute else at.hour) % period.mark == 0
     }
     titles = (
-        (_("Done a minute"), _("Failed attempts a minute"))
+        (_("Jobs per minute"), _("Failed attempts per minute"))
         if by_minute
-        else (_("Done an hour"), _("Failed attempts an hour"))
+        else (_("Jobs per hour"), _("Failed attempts per hour"))
     )
     drawn = []
     for title, values, tone in zip(titles, course, ("done", "bad"), strict=True):
-        total = _("%(count)s in all") % {"count": f"{sum(values):,}"}
+        total = _("%(count)s in total") % {"count": f"{sum(values):,}"}
         drawn.append(
             (title, total, pictures.chart(values, labels, marks, tone=tone, aloud=f"{title}: {total}"))
         )

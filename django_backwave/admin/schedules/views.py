@@ -65,12 +65,12 @@ STORE = "django_backwave.store_schedule"
 _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
     "pause": (
         lambda name, actor: schedules.pause(name, actor=actor),
-        _("The schedule %(name)s is paused. Jobs that it has made go on."),
+        _("The schedule %(name)s is paused. Its existing jobs are not affected."),
         _("Nothing was changed: the schedule %(name)s was already paused."),
     ),
     "resume": (
         lambda name, actor: schedules.resume(name, actor=actor),
-        _("The schedule %(name)s goes on at its next time."),
+        _("The schedule %(name)s resumes at its next time."),
         _("Nothing was changed: the schedule %(name)s was not paused."),
     ),
     "run_now": (

@@ -76,7 +76,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
             self._has_bindings = True
         if self.typeof(exchange).type == "fanout":
             raise _refusal(
-                f"{exchange!r} is a broadcast, but a job runs on one worker. Use a queue for each."
+                f"{exchange!r} is a broadcast, but a job runs on one worker. Use one queue per worker."
             )
         if not (queues := self._lookup(exchange, routing_key)):
             raise _refusal(f"No queue is bound to {exchange!r} by {routing_key!r}. Add one to task_queues.")

@@ -155,7 +155,7 @@ class Template:
     def _give_up(self, how: str) -> None:
         self._kill()
         logger.warning(
-            "action=template_ended: it %s. New runners load the project themselves, which takes more time "
-            "and memory, until you restart the worker",
+            "action=template_ended: the fork server %s. New runners load the project themselves, which "
+            "takes more time and memory, until you restart the worker",
             how,
         )

@@ -53,11 +53,13 @@ def start(run: Callable[[Inheritance], object], line: Line | None) -> Template |
         while not (template := _fork_template(run, line)).becomes_ready():
             if clock.monotonic() >= end:
                 threads = ",".join(other_threads()) or "none"
-                logger.info("action=no_template threads=%s: a lock stays held, so runners are fresh", threads)
+                logger.info(
+                    "action=no_template threads=%s: a lock stays held, so runners are not forked", threads
+                )
                 return None
             time.sleep(0.02)
     except OSError as error:
-        logger.warning("action=no_template: %s, so runners are fresh", error)
+        logger.warning("action=no_template: %s, so runners are not forked", error)
         return None
     logger.info(
         "action=template_started pid=%s threads=%s", template.pid, ",".join(other_threads()) or "none"

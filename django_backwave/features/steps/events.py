@@ -194,5 +194,5 @@ def _check_declared(task: BackWaveTask, name: str) -> None:
     if name not in task.steps:
         raise InvalidEvent(
             f"{task.module_path} would never receive {name!r}: it has steps={list(task.steps)}. Send one of "
-            "those words, or add this one."
+            "those names, or add this one."
         )

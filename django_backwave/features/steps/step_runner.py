@@ -207,7 +207,7 @@ class StepRunner(Course):
         name, *others = names
         if not all(isinstance(each, str) and word_of(each) in self.task.steps for each in others):
             self.refuse(
-                f"context.receive_any() in {self.task.module_path} takes words from @job(steps=…), one by "
+                f"context.receive_any() in {self.task.module_path} takes names from @job(steps=…), one by "
                 f"one, got {shown(others)}."
             )
         words = list(dict.fromkeys(word_of(str(each)) for each in names))
@@ -349,7 +349,7 @@ class StepRunner(Course):
                 f"{name!r} as a {step.kind}, but now it is a {kind}. Give the new one another name"
             )
         if kind is not Kind.STEP and word_of(name) in self._functions.options:
-            raise InvalidStep(f"{what}: the options of a Step are for a function. Declare the bare word.")
+            raise InvalidStep(f"{what}: the options of a Step are for a function. Declare only the name.")
         return step
 
     def _misplaced(self, kind: Kind) -> str | None:

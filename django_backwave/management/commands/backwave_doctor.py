@@ -37,7 +37,7 @@ class Command(AnsweringCommand, ShardedCommand):
             type=whole(1, 1_000_000),
             default=_LIMITS.rows,
             metavar="N",
-            help="Jobs of each state that are looked at. Default: %(default)s.",
+            help="How many jobs of each state to check. Default: %(default)s.",
         )
         add(
             "--timeout",

@@ -47,9 +47,7 @@ class Command(AnsweringCommand, ShardedCommand):
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object.")
         add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MOST:,}.")
-        add(
-            "--alert", action="store_true", help='Print nothing, and tell BACKWAVE["ALERT"] what has changed.'
-        )
+        add("--alert", action="store_true", help='Print nothing, and report changes to BACKWAVE["ALERT"].')
         super().add_arguments(parser)
         add(
             "--max-due-age",
@@ -214,7 +212,7 @@ def _message_lines(found: dict[str, Any]) -> Iterator[str]:
         yield f"Dead-lettered of {visible(name)}: {counts}."
     for queue, copies in found["copies"].items():
         total, different = sum(copies.values()), copies[DIFFERENT]
-        yield f"Copies left out of {visible(queue)}: {total:,}, of which with other content: {different:,}."
+        yield f"Duplicates skipped in {visible(queue)}: {total:,}, with different content: {different:,}."
 
 
 def _consumer_table(consumers: list[dict[str, Any]]) -> str:
@@ -261,7 +259,7 @@ def _lane_table(lanes: list[dict[str, Any]]) -> str:
         ]
         for each in lanes
     ]
-    return _table(["lane", "queue", "waiting", "limit", "running", "pace", "closed until (UTC)"], rows, "")
+    return _table(["lane", "queue", "waiting", "limit", "running", "rate", "closed until (UTC)"], rows, "")
 
 
 def _served(worker: dict[str, Any]) -> str:

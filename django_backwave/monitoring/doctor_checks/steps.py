@@ -36,9 +36,9 @@ def check_words(declared: Mapping[str, Collection[str]], limits: Limits, *, usin
             check="undeclared-steps",
             severity=Severity.WARNING,
             text=f"Unfinished jobs have recorded steps that this code does not declare: {listed(words)}.",
-            remedy="Leave each word in steps= until those jobs have ended. Otherwise they are held back when "
+            remedy="Leave each name in steps= until those jobs have ended. Otherwise they are held back when "
             "they wake; without any steps= they start from the top.",
         )
     elif is_cut and any(declared.values()):
-        text = f"Only {most:,} unfinished jobs of a state were looked at."
+        text = f"Only {most:,} unfinished jobs of a state were checked."
         yield Result(check="undeclared-steps", severity=Severity.NOTE, text=text, remedy="Raise --rows.")

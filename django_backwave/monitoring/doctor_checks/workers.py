@@ -31,7 +31,7 @@ def check_names(
             check="unknown-names",
             severity=Severity.WARNING,
             text=f"{counted(len(unknown), 'job name')} that neither this code nor a live worker defines, "
-            f"in {unknown.total():,} of {counted(len(rows), 'job')} looked at: {listed(names)}.",
+            f"in {unknown.total():,} of {counted(len(rows), 'job')} checked: {listed(names)}.",
             remedy=str(WORDINGS["name-unknown"].remedy),
         )
 

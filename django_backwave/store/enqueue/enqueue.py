@@ -213,7 +213,7 @@ def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
         ):
             raise InvalidJob(
                 f"expires of {job.name} counts from the enqueue, and is over before run_after: the job never "
-                f"runs; got {job.expires:g} seconds. Give an instant that is later than run_after."
+                f"runs; got {job.expires:g} seconds. Give a datetime that is later than run_after."
             )
 
 

@@ -113,7 +113,7 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     for parent in parents:
         if parent.id not in states:
             find_shard.refuse(name, [parent.id], using=using)
-            away = "is in a shard that is away, or " if conf.shards() else ""
+            away = "is in an unreachable shard, or " if conf.shards() else ""
             raise InvalidJob(
                 f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
                 f"have: it {away}is still in an outbox, was pruned, rolled back, or not committed yet. "

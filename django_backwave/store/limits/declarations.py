@@ -84,7 +84,7 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRul
         return
     left = sorted(set(old.job_names) - set(new.job_names))
     if left and not any(old.key in rule.was for rule in declared.values()):
-        line = "action=left_limit limit=%s names=%s: the operator's numbers no longer hold for these jobs"
+        line = "action=left_limit limit=%s names=%s: the operator's override no longer applies to these jobs"
         logger.warning(line, old.key, ",".join(left))
 
 
@@ -98,6 +98,6 @@ def _warn_of_tenants(operated: list[str], declared: Mapping[str, LimitRule]) -> 
     ]
     if left:
         line = (
-            "action=left_tenant count=%s limits=%s: no job is of these tenants, so their numbers do nothing"
+            "action=left_tenant count=%s limits=%s: no job is of these tenants, so their overrides do nothing"
         )
         logger.warning(line, len(left), ",".join(left[:10]))

@@ -123,7 +123,7 @@ class Sender:
                 raise CommandError(
                     f"{self._migration}: the build of index {name} was ended ({one_line(error)}). Behind a "
                     "pooler the server's timeouts can't be lifted. Nothing is lost: run migrate again with "
-                    "settings that lead past the pooler."
+                    "settings that bypass the pooler."
                 ) from error
             if _was_blocked(error):
                 raise self._gave_up(table, index=True) from error
@@ -135,7 +135,7 @@ class Sender:
         what = f"an index of {table} waits for" if index else f"table {table} is in use by"
         return CommandError(
             f"{self._migration} gave up after {duration(self._timeout)}: {what} {describe(session)}. "
-            "Nothing is lost, and migrate goes on from here when you run it again. "
+            "Nothing is lost, and migrate continues from here when you run it again. "
             f"{remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
         )
 

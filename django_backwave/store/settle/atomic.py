@@ -281,7 +281,7 @@ def kept_open(using: str) -> Iterator[None]:
     depth = len(connection.savepoint_ids)
     closed = (
         f"The handler closed the connection to {using!r} inside its transaction, so its writes are lost. "
-        "Remove close_old_connections() or connection.close(): workers and consumers see to that."
+        "Remove close_old_connections() or connection.close(): workers and consumers do that."
     )
     try:
         yield

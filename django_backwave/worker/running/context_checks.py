@@ -41,6 +41,6 @@ def refuse_once(attempt: AttemptState, task: BackWaveTask, name: str) -> None:
         raise NotOnce(f"{what}: the job is completed already, so it never runs again.")
     if handler_has_transaction(attempt.using):
         raise NotOnce(
-            f"{what}: a transaction is open on {attempt.using!r}. The mark must be committed at once, "
+            f"{what}: a transaction is open on {attempt.using!r}. The mark must be committed immediately, "
             "whatever becomes of that transaction. Leave the transaction first."
         )

@@ -204,7 +204,7 @@ class TestReceiveAny:
     def test_an_undeclared_event_is_refused(self, plain):
         plain.start(lambda context: context.receive_any("approved", "withdrawn", timeout=DAY))
 
-        assert "takes words from @job(steps=…)" in plain.end[1]
+        assert "takes names from @job(steps=…)" in plain.end[1]
 
 
 class TestSending:

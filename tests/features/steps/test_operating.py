@@ -256,7 +256,7 @@ def test_an_operator_sends_the_event_once(plain, superuser):
     story(plain)
     assert "Send event" in superuser.get(address("change", plain)).text
 
-    assert "put a text in straight double quotes" in send(superuser, plain, value="ana")
+    assert "put a string in straight double quotes" in send(superuser, plain, value="ana")
     assert "not valid JSON" in send(superuser, plain, value="NaN")
     assert send(superuser, plain, name="ship").startswith("Nothing was sent")
     assert send(superuser, plain, value=' "ana" ') == "The event was sent."

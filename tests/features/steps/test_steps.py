@@ -648,7 +648,7 @@ def handler(context):
     [
         ({"steps": ["a"], "takes_context": False}, "needs takes_context=True"),
         ({"steps": ["a"], "atomic": True}, "can't have both steps and atomic=True"),
-        ({"steps": "charge"}, "must be a list or tuple of words, got 'charge'"),
+        ({"steps": "charge"}, "must be a list or tuple of step names, got 'charge'"),
         ({"steps": ["mail:1"]}, "neither a colon nor a slash, got 'mail:1'"),
         ({"steps": ["a/b"]}, "neither a colon nor a slash"),
         ({"steps": [""]}, "must have 1 to 99 characters"),

@@ -491,8 +491,7 @@ def test_names_that_nobody_knows_are_counted():
 
     assert severity is Severity.WARNING
     assert text == (
-        "1 job name that neither this code nor a live worker defines, in 2 of 4 jobs looked at:"
-        " shop.gone (2)."
+        "1 job name that neither this code nor a live worker defines, in 2 of 4 jobs checked: shop.gone (2)."
     )
 
 

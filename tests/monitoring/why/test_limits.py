@@ -59,7 +59,7 @@ def test_the_pace_and_a_queue_without_workers_are_named(clock):
     *_, last = (text.enqueue() for _ in range(3))
     start()
     assert seen(last) == ["limit-closed", "limit-turn"]
-    assert why(last).reasons[0].text.startswith("The pace of the limit sms")
+    assert why(last).reasons[0].text.startswith("The rate of the limit sms")
     clock.advance(seconds=7200)
 
     assert seen(last, queues=["other"]) == ["queue-unserved", "limit-turn", "unserved-lanes"]
@@ -98,7 +98,7 @@ def test_an_operator_sets_resets_and_opens():
     address = ana.get(url("limit", "change", "export"), {"tenant": " tenant:a "}).url
     assert "both starts and per" in ana.post(address, {"starts": "5"}).text
     for sent in ({"at_once": " 2 "}, {"_open": ""}):
-        assert told(ana.post(address, sent, follow=True)) == ["The limit is changed. Running jobs go on."]
+        assert told(ana.post(address, sent, follow=True)) == ["The limit is changed. Running jobs continue."]
     assert sorted(tenants(start())) == list("aab")
     ana.post(address, {"_reset": ""})
 

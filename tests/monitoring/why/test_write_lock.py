@@ -52,7 +52,7 @@ def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
         assert codes(job) == ["database-locked", "no-worker"]
         assert codes(gone) == ["database-locked", "lease-lapsed"]
         for lock, other in (reasons(job), reasons(gone)):
-            assert (lock.act, "See to it first" in lock.remedy, other.remedy) == (True, True, "")
+            assert (lock.act, "Fix this first" in lock.remedy, other.remedy) == (True, True, "")
 
     assert codes(job) == ["no-worker"]
 
@@ -80,7 +80,7 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
     assert (lock.code, lock.act, wait.remedy) == (
         "database-locked",
         False,
-        "To start it at once, use Run now.",
+        "To start it immediately, use Run now.",
     )
     assert (at_once.code, at_once.act) == ("database-locked", False)
     assert (overdue.code, overdue.act) == ("database-locked", True)
@@ -135,7 +135,7 @@ def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
         assert said() == [True] * 4
         first, *others = run("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
     assert first.startswith("warning: open-transactions:")
-    assert ["See to open-transactions first." in line for line in others if "late-jobs" in line] == [True]
+    assert ["Fix open-transactions first." in line for line in others if "late-jobs" in line] == [True]
     serve(now=None)
     with locked():  # as by a healthy atomic job
         assert said() == [False] * 4
@@ -150,7 +150,7 @@ def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
 
     assert remedy() == "Resume the queue."
     with locked():
-        assert remedy() == "See to open-transactions first. If this remains: Resume the queue."
+        assert remedy() == "Fix open-transactions first. If this remains: Resume the queue."
 
 
 def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypatch):

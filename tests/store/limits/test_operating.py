@@ -143,7 +143,7 @@ def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
     assert "Waiting 3" in text_of(page)
     assert "Together with per tenant" in text_of(page)
     operations.set_limit("in all", at_once=2)
-    assert "Together with in all shut now" in text_of(
+    assert "Together with in all blocked now" in text_of(
         ana.get(url("limit", "change", quote("per tenant"))).text
     )
     operations.reset_limit("in all")

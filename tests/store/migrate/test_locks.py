@@ -231,7 +231,7 @@ class TestAnIndex:
                     ask("stranger", "RESET statement_timeout")
                 migrate(using="pooled")
 
-            assert "run migrate again with settings that lead past the pooler" in str(raised.value)
+            assert "run migrate again with settings that bypass the pooler" in str(raised.value)
             assert seen == {"0", "500ms"}
             assert [*check_migrations(using="direct"), *check_schema(using="direct")] == []
 

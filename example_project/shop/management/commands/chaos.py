@@ -33,7 +33,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--orders", type=int, default=500, help="How many orders each run places.")
         parser.add_argument("--hits", type=int, default=HITS, help="How many kills must hit a handler.")
-        parser.add_argument("--seed", type=int, default=1, help="What chance begins with.")
+        parser.add_argument("--seed", type=int, default=1, help="The seed of the random generator.")
 
     def handle(self, *, orders: int, hits: int, seed: int, **_: Any) -> None:
         if not HAS_SIGNALS:

@@ -140,7 +140,7 @@ class Demo:
     def a_worker_freezes(self) -> WorkerProcess:
         scene(3, "A worker freezes in the middle of a job, for longer than its lease (G3)")
         worker = self.workers.start("B", *OPTIONS)
-        say("Worker B goes on with the next orders.")
+        say("Worker B continues with the next orders.")
         self.wait_for_charge(FROZEN, by=worker)
         worker.freeze()
         say("SIGSTOP. B stands still and believes that the job is its own.")
@@ -188,7 +188,7 @@ class Demo:
         say(f"The shop says: {list(answer.context['messages'])[-1]}")
         self.workers.wait_until("its handler has stopped", lambda: state(job) is JobState.CANCELLED)
         took = time.monotonic() - asked_at
-        self.notes[job] += [f"stopped {took:.1f} s after the", "cancel, told by a heartbeat"]
+        self.notes[job] += [f"stopped {took:.1f} s after the", "cancel, sent via a heartbeat"]
 
     def a_poison_job_kills_its_workers(self) -> None:
         scene(7, "A poison job kills every worker that runs it, until it is dead-lettered (G6)")
@@ -309,7 +309,7 @@ All of this holds. It took {seconds:.0f} s.
 
 Read
   example_project/shop/views.py      place_order: an order and its job in one transaction
-  example_project/shop/jobs.py       handlers that may run twice, and one that stops when told
+  example_project/shop/jobs.py       handlers that may run twice, and one that stops on request
   django_backwave/store/fence.py     the fence that refuses a late report
   docs/guarantees.md                 what is promised, and the tests that hold it
 

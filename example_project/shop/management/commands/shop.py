@@ -40,7 +40,7 @@ class Command(EscapingCommand):
             metavar="N",
             help=f"Where the web server listens on {HOST}. Default: 8000.",
         )
-        parser.add_argument("--empty", action="store_true", help="Give a new database no made-up work.")
+        parser.add_argument("--empty", action="store_true", help="Give a new database no sample data.")
 
     def handle(self, **options: Any) -> None:
         if refusal := why_no_workers():
