@@ -1,7 +1,7 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
 MEANINGS = {
-    "arrivals": "If you have a few jobs a second or fewer, this is the load that the queue puts on your "
+    "arrivals": "If you have a few jobs per second or fewer, this is the load that the queue puts on your "
     "database.",
     "startup": "Each start of a web process, command or test run takes this extra time, even if it enqueues "
     "nothing.",
@@ -19,7 +19,7 @@ MEANINGS = {
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "startup time of a Django process.",
     "celery": "Each task's start is committed to the database, but the three workers differ by less than a "
-    "millisecond a task, so you notice it only with very short tasks.",
+    "millisecond per task, so you notice it only with very short tasks.",
     "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
     "more memory with one slot, but much less with four.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
@@ -28,7 +28,7 @@ MEANINGS = {
     "many sequences run side by side.",
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",
     "mariadb": "The same jobs need more statements on MariaDB, so choose PostgreSQL if you have thousands of "
-    "jobs a second.",
+    "jobs per second.",
     "shards": "A job costs only somewhat more with many shards than with one, so each further database "
     "server adds most of its capacity.",
     "flat": "Millions of finished or future jobs don't slow the workers, but a transaction that stays open "

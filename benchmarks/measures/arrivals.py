@@ -50,8 +50,8 @@ CALM = 3.0
 APART = (0.7, 1.3)
 
 METHOD = """\
-Workers have their default settings and log, and jobs come at random instants and take 5 to 50 ms.
-The contestants run side by side.
+Workers have their default settings and log, and jobs come at random times and take 5 to 50 ms.
+The contestants run concurrently.
 The statements and CPU time include the workers' polling and cleanups, but not the enqueue."""
 
 
@@ -339,15 +339,15 @@ def section(results: Results) -> str:
     rows = []
     for per_second in RATES:
         for workers in WORKERS:
-            load = f"{per_second} a second, {'one worker' if workers == 1 else f'{workers} workers'}"
+            load = f"{per_second} per second, {'one worker' if workers == 1 else f'{workers} workers'}"
             counts = (number(statements(results, case(name, per_second, workers))) for name in names)
             shares = (times(beside_rival(results, name, per_second, workers)) for name in names)
             rows += [
-                (f"{load}: statements a job", *counts),
+                (f"{load}: statements per job", *counts),
                 (f"… CPU time, of {RIVAL.name}'s", *shares),
             ]
     idle = (number(statements(results, f"{name}, {IDLE}"), digits=0) for name in names)
-    rows.append(("an idle worker: statements a minute", *idle))
+    rows.append(("an idle worker: statements per minute", *idle))
     if BACKWAVE.name in names:
         rows += [(*row, *["–"] * (len(names) - 1)) for row in of_ours(results)]
     return f"{METHOD}\n\n{table(('jobs', *names), rows)}" if names else ""
@@ -360,6 +360,6 @@ def of_ours(results: Results) -> Iterator[tuple[str, str]]:
         yield f"{name}: round trips from notification to start", number(trips, digits=0)
         yield "… median wait, ms", number(costs.typical(results, name, "p50"))
     for name in (USUAL, PRUNING):
-        yield f"{max(RATES)} a second, {name}: p99 of the wait, ms", number(wait(results, name, 0.99))
+        yield f"{max(RATES)} per second, {name}: p99 of the wait, ms", number(wait(results, name, 0.99))
     yield "… of the usual p99", times(held_up(results))
-    yield "… jobs pruned in a second", number(costs.typical(results, PRUNING, "pruned"), digits=0)
+    yield "… jobs pruned per second", number(costs.typical(results, PRUNING, "pruned"), digits=0)

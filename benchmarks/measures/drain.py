@@ -214,9 +214,9 @@ def section(results: Sequence[dict[str, Any]]) -> str:
             )
         )
     head = (
-        *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB a worker"),
+        *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB per worker"),
         "jobs",  # the slow ones have fewer than the sizes say
-        *("worker, µs a job", "server, µs a job"),  # with one process
+        *("worker, µs per job", "server, µs per job"),  # with one process
     )
     shares = [beside_rival(results, processes) for processes in (1, 2)]
     return table(head, rows) + costs.rate_beside(RIVAL.name, dict(zip(head[1:3], shares, strict=True)))

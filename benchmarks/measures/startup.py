@@ -55,7 +55,7 @@ class Empty(TestCase):
 
 METHOD = """\
 The project is that of `startproject`, with the admin and SQLite.
-Each figure is the CPU time of a whole process, with warm `.pyc` files."""
+Each value is the CPU time of a whole process, with warm `.pyc` files."""
 
 
 def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ groups:
         expr: max by (job, database, queue) (backwave_problems{rule=~"given-up|failing"}) > 0
         for: 1m
         annotations:
-          summary: "Jobs have failed for good, or keep failing. {{ $labels.queue }}"
+          summary: "Jobs have failed permanently, or keep failing. {{ $labels.queue }}"
 
       - alert: JobsUnserved
         expr: >

@@ -69,7 +69,7 @@ def test_pages_that_code_and_other_files_name_exist() -> None:
 
 
 def test_the_readme_rounds_the_published_rate() -> None:
-    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", (ROOT / "README.md").read_text())
+    [rounded] = re.findall(r"about ([\d,]+) empty jobs per second", (ROOT / "README.md").read_text())
     published = (DOCS / "benchmarks.md").read_text()
     [rate] = re.findall(r"^\| django_backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
 
