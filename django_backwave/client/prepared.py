@@ -134,7 +134,7 @@ class PreparedEnqueue:
             is_intact = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:
             raise InvalidJob(
-                f"{shown(text)} is not a prepared enqueue. Pass the text that dumps() returned."
+                f"{shown(text)} is not a prepared enqueue. Pass the string that dumps() returned."
             ) from error
         if not is_intact:
             raise InvalidJob(
