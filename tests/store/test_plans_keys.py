@@ -110,18 +110,20 @@ class TestPostgres:
         assert_quick(lambda: carry_out(command, using="default", now=NOW), KEY)
 
     def test_an_enqueue_reads_none_of_the_generations_that_have_ended(self):
-        """One a minute, kept for a week."""
-        land(window="unfinished")
-        ended = Job.objects.get(key="k")
+        """One per minute, kept for a week."""
+        # Its own key, because the rollback leaves index entries that later tests would read past.
+        minutely = {"key": "minutely", "window": "unfinished"}
+        land(**minutely)
+        ended = Job.objects.get(key="minutely")
         ended.state, ended.finished_at = JobState.SUCCEEDED, NOW
         copies = []
         for number in range(2, 10_000):
             ended.pk, ended.generation = new_id(), number
             copies.append(copy(ended))
         Job.objects.bulk_create(copies)
-        assert_quick(lambda: enqueue(window="unfinished"), KEY, "backwave_unfinished_key", JOB)
-        cancel([land(window="unfinished").job_id], using="default", now=NOW)
-        last = Job.objects.filter(key="k").latest("generation")
+        assert_quick(lambda: enqueue(**minutely), KEY, "backwave_unfinished_key", JOB)
+        cancel([land(**minutely).job_id], using="default", now=NOW)
+        last = Job.objects.filter(key="minutely").latest("generation")
         assert_quick(lambda: requeue([last.pk], using="default", now=NOW), "backwave_unfinished_key", JOB)
 
     def test_many_find_theirs(self):
