@@ -50,7 +50,7 @@ _EARLY_ENVIRONMENT = dict(os.environ)
 # Pickles of earlier releases name modules that have since moved. `former/` keeps those paths importable.
 __path__.append(f"{__path__[0]}/former")
 
-_HOMES = {
+_MODULE_BY_NAME = {
     "BackWaveBackend": "django_backwave.client.backend",
     "Backoff": "django_backwave.core.policy",
     "CancelResult": "django_backwave.core.actions",
@@ -126,9 +126,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_MODULE_BY_NAME[name]), name)
     globals()[name] = value
     return value
 

@@ -23,25 +23,25 @@ class BackWaveConfig(AppConfig):
         pre_migrate.connect(_before_migrate, sender=self)
         post_migrate.connect(_after_migrate, sender=self)
         compat.task_enqueued.connect(task_receivers.warn_if_tasks_are_unset, sender=compat.ImmediateBackend)
-        compat.yield_names_in_the_shell()
+        compat.patch_shell_auto_imports()
         if conf.has_celery():
             # Importing the contrib.celery package registers backwave:// as a broker transport.
             import_module("django_backwave.contrib.celery.other_brokers")
-            internal_signals.cut_short.connect(_tell_celery)
+            internal_signals.jobs_cut_short.connect(_end_celery_results)
         if conf.is_set("ALERT"):
-            import_module("django_backwave.alerts.suppress_error_mails").hold_back()
+            import_module("django_backwave.alerts.suppress_error_mails").install_filters()
 
 
-def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
-    from django_backwave.contrib.celery.untraced_outcomes import end_results
+def _end_celery_results(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
+    from django_backwave.contrib.celery.untraced_outcomes import store_final_results
 
-    end_results(job_ids, using=using, killed=killed)
+    store_final_results(job_ids, using=using, killed=killed)
 
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
     from django_backwave.store.migrate import missing_tables
-    from django_backwave.store.migrate.order import put_ours_first
-    from django_backwave.store.migrate.plan import adapt
+    from django_backwave.store.migrate.order import put_backwave_migrations_first
+    from django_backwave.store.migrate.plan import adapt_migrations
 
     def report(line: str) -> None:
         if verbosity and stdout:
@@ -49,9 +49,9 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
             stdout.write(f"\n    {line}", ending="")
             stdout.flush()
 
-    put_ours_first(plan)
-    adapt(plan, using=using, report=report)
-    missing_tables.explain(migrated=using)
+    put_backwave_migrations_first(plan)
+    adapt_migrations(plan, using=using, report=report)
+    missing_tables.start_explaining(migrated=using)
 
 
 def _after_migrate(*, using: str, **_: Any) -> None:

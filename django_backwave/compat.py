@@ -126,7 +126,7 @@ __all__ = [
 ]
 
 
-def yield_names_in_the_shell() -> None:
+def patch_shell_auto_imports() -> None:
     """Let other apps' models win name clashes, such as ``Event``, in the auto-imports of ``manage.py shell``.
 
     This patches Django's command. Shipping a ``shell`` command would not work if an earlier app has one too.

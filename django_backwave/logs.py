@@ -15,14 +15,14 @@ from uuid import UUID
 # They differ in what ``findall`` returns, shown here for the template "job=%s attempt=%d: %s".
 
 #: Returns the placeholders with any leading "=": ["=%s", "=%d", "%s"]. Decides which arguments are quoted.
-_PLACEHOLDER = re.compile(r"=?%[\d.]*[a-z]")
+_PLACEHOLDER_WITH_EQUALS = re.compile(r"=?%[\d.]*[a-z]")
 
 #: Returns the field name before each placeholder: ["job", "attempt", ""]. Decides which arguments become
 #: attributes of the record.
-_VALUE = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
+_PLACEHOLDER_FIELD_NAME = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
 
 #: Matches an action that is written in the template itself, as in "action=claimed", and not as an argument.
-_FIXED_ACTION = re.compile(r"action=(\w+)")
+_LITERAL_ACTION = re.compile(r"action=(\w+)")
 
 #: Maps the fields of a line about a job to attributes of the record. ``name`` is taken by ``LogRecord``.
 _JOB_ATTRIBUTES = {
@@ -35,10 +35,10 @@ _JOB_ATTRIBUTES = {
 }
 
 #: The record attribute that holds the values of ``as_extra`` until a filter unpacks them.
-_EXTRA = "_backwave_extra"
+_EXTRA_ATTRIBUTE = "_backwave_extra"
 
 #: Types that never need quotes. Skipping them saves ``str(uuid)``, which costs more than all other checks.
-_ONE_WORD = frozenset({UUID, int})
+_NEVER_QUOTED_TYPES = frozenset({UUID, int})
 
 
 def get_logger(part: str) -> logging.Logger:
@@ -57,12 +57,12 @@ def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
 
 def as_extra(**attributes: object) -> dict[str, object]:
     """Build a log call's ``extra``. A plain dict raises KeyError if a record factory sets the same name."""
-    return {_EXTRA: attributes}
+    return {_EXTRA_ATTRIBUTE: attributes}
 
 
-def quoted(value: object) -> object:
+def quote_if_needed(value: object) -> object:
     """Return a value as a JSON string if it has spaces, quotes or control characters; else as it is."""
-    if type(value) in _ONE_WORD:
+    if type(value) in _NEVER_QUOTED_TYPES:
         return value
     text = str(value)
     if text.isprintable() and " " not in text and '"' not in text:
@@ -71,8 +71,8 @@ def quoted(value: object) -> object:
 
 
 def _add_attributes(record: logging.LogRecord) -> bool:
-    action, positions = _attributes(str(record.msg))
-    values = {"action": action, **vars(record).pop(_EXTRA, {})}
+    action, positions = _parse_template(str(record.msg))
+    values = {"action": action, **vars(record).pop(_EXTRA_ATTRIBUTE, {})}
     if isinstance(record.args, tuple):
         values |= {positions[index]: each for index, each in enumerate(record.args) if index in positions}
     for name, value in values.items():
@@ -82,24 +82,24 @@ def _add_attributes(record: logging.LogRecord) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _attributes(template: str) -> tuple[Any, dict[int, str]]:
+def _parse_template(template: str) -> tuple[Any, dict[int, str]]:
     """Return a template's literal action, if any, and a map from argument positions to attribute names."""
-    fields = _VALUE.findall(template)
+    fields = _PLACEHOLDER_FIELD_NAME.findall(template)
     names = {"action": "action"} | (_JOB_ATTRIBUTES if "job" in fields else {})
-    fixed = _FIXED_ACTION.match(template)
+    fixed = _LITERAL_ACTION.match(template)
     return fixed and fixed[1], {index: names[field] for index, field in enumerate(fields) if field in names}
 
 
 def _quote_fields(record: logging.LogRecord) -> bool:
     if record.args and isinstance(record.args, tuple):
-        fields = _fields(str(record.msg))
+        fields = _positions_to_quote(str(record.msg))
         record.args = tuple(
-            [quoted(each) if index in fields else each for index, each in enumerate(record.args)]
+            [quote_if_needed(each) if index in fields else each for index, each in enumerate(record.args)]
         )
     return True
 
 
 @lru_cache(maxsize=256)
-def _fields(template: str) -> set[int]:
+def _positions_to_quote(template: str) -> set[int]:
     """Return the positions of the arguments that fill a ``field=%s``."""
-    return {index for index, each in enumerate(_PLACEHOLDER.findall(template)) if each == "=%s"}
+    return {index for index, each in enumerate(_PLACEHOLDER_WITH_EQUALS.findall(template)) if each == "=%s"}

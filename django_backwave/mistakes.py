@@ -18,14 +18,14 @@ logger = get_logger("mistakes")
 in_tests = False
 
 #: The name of the job whose handler runs in this context.
-running: ContextVar[str] = ContextVar("backwave_running_job", default="")
+running_job_name: ContextVar[str] = ContextVar("backwave_running_job", default="")
 
 #: The mistakes that this process has already logged, so that each is logged only once.
 logged: set[Hashable] = set()
-_MOST_REMEMBERED = 10_000
+_MAX_LOGGED_ENTRIES = 10_000
 
 #: A warning is attributed to the first stack frame outside these folders, which is the application's code.
-_NOT_THE_CALLER = tuple(
+_LIBRARY_FOLDERS = tuple(
     folder + os.sep
     for package in ("django_backwave", "django", "django_tasks", "asgiref")
     if (spec := find_spec(package)) is not None
@@ -41,7 +41,7 @@ def warn(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
     """
     log(kind, name, text, about=about)
     if in_tests:
-        warnings.warn(text, LikelyMistake, skip_file_prefixes=_NOT_THE_CALLER)
+        warnings.warn(text, LikelyMistake, skip_file_prefixes=_LIBRARY_FOLDERS)
 
 
 def log(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
@@ -55,7 +55,7 @@ def log(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
     """
     if (kind, name, about) in logged:
         return
-    if len(logged) >= _MOST_REMEMBERED:
+    if len(logged) >= _MAX_LOGGED_ENTRIES:
         logged.clear()
     logged.add((kind, name, about))
     logger.warning("action=likely_mistake kind=%s name=%s: %s", kind, name or "-", text)

@@ -13,32 +13,37 @@ from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.client import discovery, placement, shard_choice
 from django_backwave.client.backend_lookup import backend_for
-from django_backwave.client.options import PER_ENQUEUE
+from django_backwave.client.options import PER_ENQUEUE_OPTIONS
 from django_backwave.compat import AnyTask
-from django_backwave.core.user_input import text_in
+from django_backwave.core.user_input import as_plain_string
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
-from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule
-from django_backwave.features.schedules.decide import STORED, ScheduleRule
-from django_backwave.features.schedules.declared import declared_rules, declaring, find, shard_of
+from django_backwave.features.schedules.crontab import CronRule, parse_rule, parse_stored_rule, rule_warnings
+from django_backwave.features.schedules.decide import STORED_PREFIX, ScheduleRule
+from django_backwave.features.schedules.declared import (
+    declared_rules,
+    find_declared_schedule,
+    find_schedule,
+    shard_of_schedule,
+)
 from django_backwave.features.schedules.definition import (
     Schedule,
+    as_schedulable_task,
     check_schedule_name,
     check_shard,
-    checked,
-    naming,
-    next_times,
-    repeated_key,
-    sharded_rows,
-    storable,
-    task_to_schedule,
+    find_schedulable_task,
+    name_schedule_in_errors,
+    next_occurrences,
+    repeated_key_warning,
+    sharded_model_arguments,
+    validate_schedule,
 )
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.reads.why import reasons_of
 from django_backwave.reasons import ScheduleAnswer
-from django_backwave.store.database.transactions import will_write
+from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
@@ -90,12 +95,12 @@ def put(
     from django_backwave.features.schedules.store import operate as store
     from django_backwave.store.database import clock
 
-    with naming(name):
-        made = checked(
+    with name_schedule_in_errors(name):
+        made = validate_schedule(
             Schedule(
-                id=STORED + check_schedule_name(name),
-                task=_registered(task),
-                rule=rule_of(when, tz, name=check_schedule_name(name)),
+                id=STORED_PREFIX + check_schedule_name(name),
+                task=_get_registered_task(task),
+                rule=parse_rule(when, tz, name=check_schedule_name(name)),
                 args=args,
                 kwargs={} if kwargs is None else kwargs,
                 occurrence=occurrence,
@@ -103,13 +108,15 @@ def put(
                 catch_up=catch_up,
             )
         )
-    using = placement.for_name("schedules.put()", shard_choice.shard_of(sharded_rows(made)))
-    with naming(name):
+    using = placement.database_for_name(
+        "schedules.put()", shard_choice.shard_of_instances(sharded_model_arguments(made))
+    )
+    with name_schedule_in_errors(name):
         check_shard(made, using)
-    will_write(using)
-    _log_doubts(made.name, made.rule)
+    take_sqlite_write_lock(using)
+    _warn_of_doubtful_times(made.name, made.rule)
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
-    if changed and (warning := repeated_key(made)):
+    if changed and (warning := repeated_key_warning(made)):
         _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
     return changed
 
@@ -127,9 +134,11 @@ def remove(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    with naming(name):
-        name = check_schedule_name(text_in(name).removeprefix(STORED))
-    return store.remove(STORED + name, actor=actor, using=placement.for_name("schedules.remove()"))
+    with name_schedule_in_errors(name):
+        name = check_schedule_name(as_plain_string(name).removeprefix(STORED_PREFIX))
+    return store.remove(
+        STORED_PREFIX + name, actor=actor, using=placement.database_for_name("schedules.remove()")
+    )
 
 
 def upcoming(
@@ -147,9 +156,9 @@ def upcoming(
         >>> [f"{at:%a %H:%M}" for at in schedules.upcoming("30 7 * * mon", tz="Europe/Berlin", count=2)]
         ['Mon 07:30', 'Mon 07:30']
     """
-    with naming(name):
+    with name_schedule_in_errors(name):
         name = None if name is None else check_schedule_name(name)
-    return next_times(rule_of(when, tz, name=name), count)
+    return next_occurrences(parse_rule(when, tz, name=name), count)
 
 
 def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None, actor: str = "") -> bool:
@@ -167,13 +176,13 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _found(name)
+    status, using = _find_for_write(name)
     row = status.row
-    with naming(name):
-        if tz is None and isinstance(when, str) and isinstance(own := stored_rule(row.rule), Cron):
+    with name_schedule_in_errors(name):
+        if tz is None and isinstance(when, str) and isinstance(own := parse_stored_rule(row.rule), CronRule):
             tz = own.zone
-        rule = rule_of(when, tz, name=row.name)
-    _log_doubts(row.name, rule)
+        rule = parse_rule(when, tz, name=row.name)
+    _warn_of_doubtful_times(row.name, rule)
     return store.override(row, rule, actor=actor, using=using)
 
 
@@ -191,7 +200,7 @@ def take_back(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _found(name)
+    status, using = _find_for_write(name)
     return store.override(status.row, None, actor=actor, using=using)
 
 
@@ -208,7 +217,7 @@ def pause(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _found(name)
+    status, using = _find_for_write(name)
     return store.set_paused(status.row, True, actor=actor, using=using)
 
 
@@ -226,7 +235,7 @@ def resume(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _found(name)
+    status, using = _find_for_write(name)
     return store.set_paused(status.row, False, actor=actor, using=using)
 
 
@@ -244,21 +253,21 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
         >>> result.created, result.state.label
         (True, 'ready')
     """
-    from django_backwave.client.key_results import results_of
+    from django_backwave.client.key_results import build_results
     from django_backwave.features.schedules.store import operate as store
 
-    status, using = _found(name)
+    status, using = _find_for_write(name)
     row = status.row
     with shards.in_database(using):
-        schedule = Schedule.from_row(row) if row.is_stored else declaring(row.id)
+        schedule = Schedule.from_row(row) if row.is_stored else find_declared_schedule(row.id)
         if schedule is None:
             raise ScheduleNotFound(
                 f"This code does not declare the schedule {row.name!r}, so it can't run it."
             )
-        [job] = schedule.under(row).jobs_for([status.at], status.at).values()
+        [job] = schedule.with_override(row).build_jobs([status.at], status.at).values()
     landed = store.run_now(row, job, actor=actor, using=using)
     backend = backend_for(schedule.task, job.queue)
-    [result] = results_of(backend, schedule.task, [job], [landed], read=True, using=using)
+    [result] = build_results(backend, schedule.task, [job], [landed], read=True, using=using)
     if result.created:
         backend.signal_enqueued([result])
     return result
@@ -276,49 +285,51 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
         >>> schedules.why("nightly-report").reasons[0].code
         'schedule-paused'
     """
-    from django_backwave.features.schedules.reads import Survey
-    from django_backwave.monitoring.reads.why import collecting, on_sqlite
+    from django_backwave.features.schedules.reads import StatusReader
+    from django_backwave.monitoring.reads.why import adapt_for_sqlite, collect_reasons
 
-    using = using or shard_of(name) or conf.jobs_database()
-    survey = Survey(declared_rules(using), using=using)
-    with collecting(using) as found:
+    using = using or shard_of_schedule(name) or conf.jobs_database()
+    survey = StatusReader(declared_rules(using), using=using)
+    with collect_reasons(using) as found:
         try:
-            found += survey.reasons(find(name, survey), reasons_of)
+            found += survey.reasons(find_schedule(name, survey), reasons_of)
         except ScheduleNotFound:
             wording = "no-schedule/shards" if conf.shards() else "no-schedule"
-            found.append(reason(wording, name=name, database=using))
+            found.append(build_reason(wording, name=name, database=using))
         else:
-            found[:] = on_sqlite(found, survey.at, using=using)
+            found[:] = adapt_for_sqlite(found, survey.at, using=using)
     # Remove duplicates: the schedule and the job that blocks it may share a reason, such as "no worker".
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))
 
 
-def _found(name: str) -> tuple[Status, str]:
+def _find_for_write(name: str) -> tuple[Status, str]:
     """Find a schedule and its database, for a write. Raises ScheduleNotFound or ForeignTransaction."""
     from django_backwave.store.operate import cross_shard
 
-    if using := shard_of(name):
-        cross_shard.refuse([using])
-    using = using or placement.for_write()
-    will_write(using)
+    if using := shard_of_schedule(name):
+        cross_shard.refuse_foreign_transactions([using])
+    using = using or placement.database_for_write()
+    take_sqlite_write_lock(using)
     with shards.in_database(using):
-        return find(name), using
+        return find_schedule(name), using
 
 
-def _log_doubts(name: str, rule: ScheduleRule) -> None:
-    for doubt in doubts(rule):
+def _warn_of_doubtful_times(name: str, rule: ScheduleRule) -> None:
+    for doubt in rule_warnings(rule):
         warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, doubt.text, doubt.advice)
 
 
-def _registered(task: AnyTask | str) -> BackWaveTask:
+def _get_registered_task(task: AnyTask | str) -> BackWaveTask:
     """Return the task as registered, which is what workers use: a stored schedule has only the job name."""
     discovery.discover_once()
     if isinstance(task, str):
-        return storable(task)
-    given = task_to_schedule(task)
-    known = storable(given.job_name)
-    if changed := [option for option in PER_ENQUEUE if getattr(given, option) != getattr(known, option)]:
+        return find_schedulable_task(task)
+    given = as_schedulable_task(task)
+    known = find_schedulable_task(given.job_name)
+    if changed := [
+        option for option in PER_ENQUEUE_OPTIONS if getattr(given, option) != getattr(known, option)
+    ]:
         raise InvalidSchedule(
             f"A stored schedule uses the job's own options, but using() has changed {', '.join(changed)}. "
             + ("Name its shard with on_shard()." if changed == ["database"] else "Set them in @job.")

@@ -37,10 +37,10 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
         ...     send_receipt.enqueue(7).state.label
         'ready'
     """
-    return _Block(in_database(checked(alias, "on_shard()")))
+    return _NonDecoratorContext(in_database(check_alias(alias, "on_shard()")))
 
 
-class _Block(AbstractContextManager[None]):
+class _NonDecoratorContext(AbstractContextManager[None]):
     """A context manager that refuses use as a decorator, which would exit before a coroutine had started."""
 
     def __init__(self, block: AbstractContextManager[None]) -> None:
@@ -56,7 +56,7 @@ class _Block(AbstractContextManager[None]):
         raise TypeError("on_shard() is no decorator. Write `with on_shard(...):` inside the function.")
 
 
-def checked(alias: object, what: str) -> str:
+def check_alias(alias: object, what: str) -> str:
     """Return the alias if it is a shard or the usual database. Otherwise raise InvalidShard."""
     if isinstance(alias, str) and (alias in conf.shards() or alias == conf.usual_database()):
         return alias
@@ -69,24 +69,24 @@ def checked(alias: object, what: str) -> str:
 @contextmanager
 def in_database(alias: str | None) -> Iterator[None]:
     """Use an alias as the jobs' database within a block, without validating it. None changes nothing."""
-    token = conf.chosen.set(alias or conf.chosen.get())
+    token = conf.block_database.set(alias or conf.block_database.get())
     try:
         yield
     finally:
-        conf.chosen.reset(token)
+        conf.block_database.reset(token)
 
 
 @contextmanager
-def serving(alias: str | None) -> Iterator[None]:
+def serving_shard(alias: str | None) -> Iterator[None]:
     """Set the shard that this worker serves, for all threads, within a block. None changes nothing."""
-    before, conf.served = conf.served, alias or conf.served
+    before, conf.worker_shard = conf.worker_shard, alias or conf.worker_shard
     try:
         yield
     finally:
-        conf.served = before
+        conf.worker_shard = before
 
 
-def known(alias: str | None) -> str | None:
+def alias_if_sharded(alias: str | None) -> str | None:
     """Return the alias for a result's ``database``: None without shards, or if the alias can't hold jobs."""
     shards = conf.shards()
     return alias if shards and alias and (alias in shards or alias == conf.usual_database()) else None

@@ -18,7 +18,7 @@ from django.db import connections
 from django_backwave.base.ids import new_id
 from django_backwave.core.outcome import ErrorInfo, Failed, Outcome, Succeeded
 from django_backwave.core.policy import Backoff
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.work import Claimed, NewJob
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import claim as store_claim
@@ -115,7 +115,7 @@ def report(job: Claimed, outcome: Outcome = SUCCEEDED, **changes: Any) -> Report
 
 def send(
     *reports: Report, worker: str = WORKER, now: datetime | None = NOW, using: str = "default"
-) -> list[Verdict]:
+) -> list[SettleVerdict]:
     """Settle reports in one batch, and return the verdict on each."""
     verdicts = settle(reports, worker=worker, unroutable_grace=GRACE, using=using, now=now)
     return [verdicts[each.job.key] for each in reports]

@@ -411,7 +411,7 @@ def test_every_contestant_has_an_app_and_is_told_of() -> None:
 
 
 def test_the_others_may_take_as_many_jobs_at_once_as_we_do() -> None:
-    assert apps.BATCH == driver.BATCH
+    assert apps.BATCH == driver.BATCH_SIZE
 
 
 def test_targets_name_only_contestants_and_measures_that_exist() -> None:

@@ -11,9 +11,10 @@ from benchmarks.apps.django_tasks import connect, prepare
 from benchmarks.project import workloads
 
 try:
-    from django_backwave.core.driver.maintenance_timer import CHORES, PRUNE
+    from django_backwave.core.driver.maintenance_timer import MAINTENANCE_TASKS, PRUNE
 except ImportError:  # --source names a release before 0.6
-    from django_backwave.core.driver.chores import CHORES, PRUNE
+    from django_backwave.core.driver.chores import CHORES as MAINTENANCE_TASKS
+    from django_backwave.core.driver.chores import PRUNE
 
 __all__ = ["connect", "enqueue", "prepare"]
 
@@ -28,7 +29,7 @@ def enqueue(number: int) -> None:
 
 def work() -> None:
     """Run the usual worker, without the random wait for its first prune, which can outlast the whole run."""
-    CHORES[PRUNE] = CHORES[PRUNE]._replace(first=0.0)
+    MAINTENANCE_TASKS[PRUNE] = MAINTENANCE_TASKS[PRUNE]._replace(first=0.0)
     execute_from_command_line(["django", "backwave_worker", *sys.argv[1:]])
 
 

@@ -9,22 +9,22 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.base import ListedAdmin
-from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.lazy_imports import later
-from django_backwave.base.durations import NOTHING
+from django_backwave.admin.common.base import ListOnlyAdmin
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.admin.lazy_imports import lazy_module
+from django_backwave.base.durations import NO_VALUE
 from django_backwave.models import Action
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
     from django_backwave.admin.jobs import detail_page
 else:
-    display = later("admin.common.display")
-    detail_page = later("admin.jobs.detail_page")
+    display = lazy_module("admin.common.display")
+    detail_page = lazy_module("admin.jobs.detail_page")
 
 
 @admin.register(Action)
-class ActionAdmin(ListedAdmin):
+class ActionAdmin(ListOnlyAdmin):
     """Lists operator actions, newest first."""
 
     list_display = ("when", "who", "what", "job", "result_column")
@@ -42,12 +42,12 @@ class ActionAdmin(ListedAdmin):
 
     def leads_to(self, object_id: str) -> str:
         """Return the list's URL, because an action has no detail page."""
-        return address("action_changelist", site=self.admin_site.name)
+        return admin_url("action_changelist", site=self.admin_site.name)
 
     @admin.display(description=_("at"))
     def when(self, action: Any) -> SafeString:
         """The time of the action."""
-        return display.when(action.at, action.read_at)
+        return display.relative_above_timestamp(action.at, action.read_at)
 
     @admin.display(description=_("actor"))
     def who(self, action: Action) -> str:
@@ -57,17 +57,17 @@ class ActionAdmin(ListedAdmin):
     @admin.display(description=_("action"))
     def what(self, action: Action) -> str:
         """The translated name of the operation."""
-        return detail_page.verb(action)
+        return detail_page.action_label(action)
 
     @admin.display(description=_("job, queue or name"))
     def job(self, action: Any) -> SafeString | str:
         """The action's target: a job, queue, job name or schedule."""
         if action.job_id is None:
-            return action.queue or action.name or action.schedule or NOTHING
-        url = address("job_change", action.job_id, site=self.admin_site.name) if action.may_link_job else ""
-        return linked(url, format_html("<code>{}</code>", action.job_id))
+            return action.queue or action.name or action.schedule or NO_VALUE
+        url = admin_url("job_change", action.job_id, site=self.admin_site.name) if action.may_link_job else ""
+        return link_or_text(url, format_html("<code>{}</code>", action.job_id))
 
     @admin.display(description=_("result"))
     def result_column(self, action: Action) -> str:
         """The operation's result."""
-        return detail_page.result(action)
+        return detail_page.action_result_label(action)

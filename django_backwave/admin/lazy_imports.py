@@ -9,10 +9,10 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-_loaded = cache(import_module)
+_import_cached = cache(import_module)
 
 
-class later:  # noqa: N801 - callers use it like a function
+class lazy_module:  # noqa: N801 - callers use it like a function
     """A proxy for a module of this package. The first attribute access imports the module."""
 
     def __init__(self, path: str) -> None:
@@ -21,4 +21,4 @@ class later:  # noqa: N801 - callers use it like a function
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copy, inspect and doctest probe for such names
             raise AttributeError(name)
-        return getattr(_loaded(self._path), name)
+        return getattr(_import_cached(self._path), name)

@@ -10,12 +10,12 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.base import VIEW_PAYLOAD, ListedAdmin
+from django_backwave.admin.common.base import VIEW_PAYLOAD, ListOnlyAdmin
 from django_backwave.admin.common.filters import TypedFilter
-from django_backwave.admin.common.links import address
-from django_backwave.admin.common.paging import Walk
-from django_backwave.admin.lazy_imports import later
-from django_backwave.base.durations import NOTHING
+from django_backwave.admin.common.links import admin_url
+from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.lazy_imports import lazy_module
+from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import SEQUENCE_LENGTH
 from django_backwave.models import Outgoing
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from django_backwave.amqp import sequences
     from django_backwave.amqp.store import message_sequences as sequence_store
 else:
-    display = later("admin.common.display")
-    operations = later("admin.jobs.operations")
-    sequence_store = later("amqp.store.message_sequences")
-    sequences = later("amqp.sequences")
+    display = lazy_module("admin.common.display")
+    operations = lazy_module("admin.jobs.operations")
+    sequence_store = lazy_module("amqp.store.message_sequences")
+    sequences = lazy_module("amqp.sequences")
 
 #: How many characters of a message body the list shows.
-SHOWN = 200
+BODY_PREVIEW_LENGTH = 200
 
 
 class SequenceFilter(TypedFilter):
@@ -40,11 +40,11 @@ class SequenceFilter(TypedFilter):
 
     title = _("sequence")
     parameter_name = "sequence"
-    longest = SEQUENCE_LENGTH
+    max_length = SEQUENCE_LENGTH
 
 
 @admin.register(Outgoing)
-class OutgoingAdmin(ListedAdmin):
+class OutgoingAdmin(ListOnlyAdmin):
     """Lists unsent messages, oldest first."""
 
     list_display = ("sequence_column", "published", "message_column", "refusal_column")
@@ -57,9 +57,11 @@ class OutgoingAdmin(ListedAdmin):
         rows = super().get_queryset(request)
         return rows if request.user.has_perm(VIEW_PAYLOAD) else rows.defer("message")
 
-    def get_walk(self, values: dict[str, str | None]) -> Walk:
+    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
         """Page in sending order."""
-        return Walk(descending=False, tracks=(Q(sequence=values["sequence"]) if values["sequence"] else Q(),))
+        return IndexWalk(
+            descending=False, tracks=(Q(sequence=values["sequence"]) if values["sequence"] else Q(),)
+        )
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Set ``readable`` on each row: whether this user may see the message's contents."""
@@ -69,7 +71,7 @@ class OutgoingAdmin(ListedAdmin):
 
     def leads_to(self, object_id: str) -> str:
         """Return the list's URL, because a message has no detail page."""
-        return address("outgoing_changelist", site=self.admin_site.name)
+        return admin_url("outgoing_changelist", site=self.admin_site.name)
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Allow deletion by permission, because an unsendable message would block its sequence forever."""
@@ -78,14 +80,14 @@ class OutgoingAdmin(ListedAdmin):
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
         """Discard one message."""
         sequence_store.discard(
-            [obj.pk], sequences.flush_of, actor=operations.actor_of(request), using=jobs_database()
+            [obj.pk], sequences.new_flush_job, actor=operations.actor_of(request), using=jobs_database()
         )
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
         """Discard the selected messages."""
         numbers = list(queryset.values_list("pk", flat=True))
         sequence_store.discard(
-            numbers, sequences.flush_of, actor=operations.actor_of(request), using=jobs_database()
+            numbers, sequences.new_flush_job, actor=operations.actor_of(request), using=jobs_database()
         )
 
     @admin.display(description=_("sequence"))
@@ -96,16 +98,16 @@ class OutgoingAdmin(ListedAdmin):
     @admin.display(description=_("published"))
     def published(self, row: Any) -> SafeString:
         """When the application published the message."""
-        return display.when(row.created_at, row.read_at)
+        return display.relative_above_timestamp(row.created_at, row.read_at)
 
     @admin.display(description=_("message"))
     def message_column(self, row: Any) -> SafeString:
         """The exchange and routing key, and the start of the body."""
         if not row.readable:
-            return display.hidden("view_payload")
+            return display.hidden_placeholder("view_payload")
         fields = row.message if isinstance(row.message, dict) else {}
         prefix = "base64: " if fields.get("base64") else ""
-        body = Truncator(prefix + str(fields.get("body", row.message))).chars(SHOWN)
+        body = Truncator(prefix + str(fields.get("body", row.message))).chars(BODY_PREVIEW_LENGTH)
         return display.two_lines(
             f"{fields.get('exchange') or '(default)'} → {fields.get('routing_key')}", body
         )
@@ -114,6 +116,6 @@ class OutgoingAdmin(ListedAdmin):
     def refusal_column(self, row: Any) -> SafeString | str:
         """The error from the last attempt to send the message."""
         if not row.refusal:
-            return NOTHING
+            return NO_VALUE
         words = row.refusal.partition(": ")[2] if row.readable else ""
         return display.two_lines(display.badge(row.error, "bad"), words)

@@ -20,12 +20,12 @@ from django.utils.translation import gettext as _
 from django.views.decorators.csrf import csrf_exempt
 
 from django_backwave.admin.common import databases, unavailable
-from django_backwave.admin.common.routing import outside, working_on
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.admin.common.routing import original_routing, using_database
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
 __all__ = ["urls"]
 
-_APP = "django_backwave"
+_APP_LABEL = "django_backwave"
 
 
 def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
@@ -35,8 +35,8 @@ def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
         site: The project's admin site. The new sites share its login, permission checks and ModelAdmins.
     """
     return [
-        path(f"{databases.slug(alias)}/", DatabaseSite(site, alias).urls)
-        for alias in databases.with_own_site()
+        path(f"{databases.alias_slug(alias)}/", DatabaseSite(site, alias).urls)
+        for alias in databases.aliases_with_own_site()
     ]
 
 
@@ -51,7 +51,7 @@ class DatabaseSite(admin.AdminSite):
         for name in ("_actions", "_global_actions"):  # actions that the project disabled stay disabled
             setattr(self, name, getattr(main, name))
         for model, page in main._registry.items():
-            if model._meta.app_label == _APP and databases.has_page(alias, str(model._meta.model_name)):
+            if model._meta.app_label == _APP_LABEL and databases.has_page(alias, str(model._meta.model_name)):
                 self._registry[model] = copy(page)
                 self._registry[model].admin_site = self
 
@@ -61,19 +61,19 @@ class DatabaseSite(admin.AdminSite):
 
     def has_permission(self, request: HttpRequest) -> bool:
         """Delegate the permission check to the main site."""
-        with outside():
+        with original_routing():
             return self.backwave_main.has_permission(request)
 
     def each_context(self, request: HttpRequest) -> dict[str, Any]:
         """Return the main site's context, which themes need, with this database's name as the title."""
-        with outside():
+        with original_routing():
             context = self.backwave_main.each_context(request)
         name = _("Jobs in %(database)s") % {"database": self.alias}
         return context | {
             "site_header": name,
             "site_title": name,
             "available_apps": self.get_app_list(request),
-            "backwave_databases": databases.bar(self),
+            "backwave_databases": databases.render_database_bar(self),
         }
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
@@ -82,60 +82,60 @@ class DatabaseSite(admin.AdminSite):
         @wraps(view)
         def on_database(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
             request.current_app = self.name
-            with working_on(self.alias):
+            with using_database(self.alias):
                 try:
-                    with unless_silent(self.alias):
-                        return self._finished(view(request, *args, **kwargs))
+                    with fail_if_unresponsive(self.alias):
+                        return self._render_on_database(view(request, *args, **kwargs))
                 except (DatabaseError, InterfaceError) as error:
-                    return self._unavailable(request, error)
+                    return self._unavailable_response(request, error)
 
         return self.backwave_main.admin_view(on_database, cacheable)
 
     def get_urls(self) -> list[Any]:
         """Return this app's URLs. Every other URL, including the login, redirects to the main site."""
         return [
-            path("", self.admin_view(self._home), name="index"),
-            re_path(rf"^(?P<app_label>{_APP})/$", self.admin_view(self.app_index), name="app_list"),
+            path("", self.admin_view(self._index_view), name="index"),
+            re_path(rf"^(?P<app_label>{_APP_LABEL})/$", self.admin_view(self.app_index), name="app_list"),
             *(
-                path(f"{_APP}/{model._meta.model_name}/", include(page.urls))
+                path(f"{_APP_LABEL}/{model._meta.model_name}/", include(page.urls))
                 for model, page in self._registry.items()
             ),
-            re_path(rf"^(?P<url>{_APP}(?:/.*)?)$", self.admin_view(self.catch_all_view)),
-            re_path(r"(?P<rest>[\s\S]*)", self._to_main),
+            re_path(rf"^(?P<url>{_APP_LABEL}(?:/.*)?)$", self.admin_view(self.catch_all_view)),
+            re_path(r"(?P<rest>[\s\S]*)", self._redirect_to_main_site),
             # Never reached, but a project's or a theme's templates may reverse any of these names.
             *self.backwave_main.get_urls(),
         ]
 
-    def _home(self, request: HttpRequest) -> HttpResponse:
+    def _index_view(self, request: HttpRequest) -> HttpResponse:
         if not self.get_app_list(request):
             raise PermissionDenied
-        return HttpResponseRedirect(reverse("admin:app_list", args=[_APP], current_app=self.name))
+        return HttpResponseRedirect(reverse("admin:app_list", args=[_APP_LABEL], current_app=self.name))
 
     @login_not_required
     @csrf_exempt
-    def _to_main(self, request: HttpRequest, rest: str) -> HttpResponse:
+    def _redirect_to_main_site(self, request: HttpRequest, rest: str) -> HttpResponse:
         url = reverse("admin:index", current_app=self.backwave_main.name) + quote(rest.lstrip("/"))
         query = request.GET.urlencode()
         return HttpResponseRedirect(f"{url}?{query}" if query else url, preserve_request=True)
 
-    def _finished(self, response: Any) -> Any:
+    def _render_on_database(self, response: Any) -> Any:
         """Make template rendering and streaming, which Django does after the view, use this database too."""
         if isinstance(response, SimpleTemplateResponse):
             response.render()
         elif response.streaming and not response.is_async:
-            response.streaming_content = self._streamed(iter(response.streaming_content))
+            response.streaming_content = self._stream_on_database(iter(response.streaming_content))
         return response
 
-    def _streamed(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def _stream_on_database(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         while True:
-            with working_on(self.alias):
+            with using_database(self.alias):
                 chunk = next(chunks, None)
             if chunk is None:
                 return
             yield chunk
 
-    def _unavailable(self, request: HttpRequest, error: Exception) -> HttpResponse:
-        page = unavailable.page(request, self, self.alias, error)
+    def _unavailable_response(self, request: HttpRequest, error: Exception) -> HttpResponse:
+        page = unavailable.error_response(request, self, self.alias, error)
         connection = connections[self.alias]
         if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
             connection.set_rollback(True)  # the error is caught, so Django would otherwise commit

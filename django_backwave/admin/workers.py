@@ -10,19 +10,19 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.common.base import ReadOnlyAdmin
-from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.common.paging import Walk
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.base.durations import seconds_between
-from django_backwave.core.user_input import without_lists
+from django_backwave.core.user_input import without_comma_lists
 from django_backwave.models import Worker
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
     from django_backwave.store.reads import lookups
 else:
-    display = later("admin.common.display")
-    lookups = later("store.reads.lookups")
+    display = lazy_module("admin.common.display")
+    lookups = lazy_module("store.reads.lookups")
 
 
 @admin.register(Worker)
@@ -49,11 +49,11 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Make every field read-only."""
         return self.fields
 
-    def get_walk(self, values: dict[str, str | None]) -> Walk:
+    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
         """Page along the index on ``seen_at``."""
-        return Walk(key="seen_at")
+        return IndexWalk(key="seen_at")
 
-    def walk_labels(self, walk: Walk) -> tuple[str, str]:
+    def walk_labels(self, walk: IndexWalk) -> tuple[str, str]:
         """Return labels for the page links that match the order by ``seen_at``."""
         return _("Seen later"), _("Seen earlier")
 
@@ -72,19 +72,19 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
         """Whether the worker is alive or silent, and when it was last seen."""
-        alive = seconds_between(worker.seen_at, worker.read_at) < lookups.SILENCE
+        alive = seconds_between(worker.seen_at, worker.read_at) < lookups.MAX_SILENCE_SECONDS
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
-        return display.two_lines(state, display.relative(worker.seen_at, worker.read_at))
+        return display.two_lines(state, display.relative_time(worker.seen_at, worker.read_at))
 
     @admin.display(description=gettext_lazy("queues"))
     def serves(self, worker: Worker) -> SafeString | str:
         """The first three queues that the worker serves."""
-        return _queues(worker, most=3)
+        return _format_served_queues(worker, most=3)
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_list(self, worker: Worker) -> SafeString | str:
         """The queues that the worker serves."""
-        return _queues(worker, most=1000)
+        return _format_served_queues(worker, most=1000)
 
     @admin.display(description=gettext_lazy("job names"))
     def names_count(self, worker: Worker) -> str:
@@ -95,7 +95,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("job names served"))
     def names_list(self, worker: Worker) -> SafeString | str:
         """The job names that the worker serves."""
-        return display.listed(worker.names, most=1000)
+        return display.name_list(worker.names, most=1000)
 
     @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
@@ -105,17 +105,21 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("started"))
     def started(self, worker: Any) -> SafeString:
         """When the process started."""
-        return display.when(worker.started_at, worker.read_at)
+        return display.relative_above_timestamp(worker.started_at, worker.read_at)
 
     @admin.display(description=gettext_lazy("leases"))
     def leases_link(self, worker: Worker) -> SafeString:
         """A link to the list of the worker's leases."""
-        url = address("lease_changelist", site=self.admin_site.name, query={"worker": worker.name})
-        return linked(url, _("Show its leases"))
+        url = admin_url("lease_changelist", site=self.admin_site.name, query={"worker": worker.name})
+        return link_or_text(url, _("Show its leases"))
 
 
-def _queues(worker: Worker, *, most: int) -> SafeString | str:
+def _format_served_queues(worker: Worker, *, most: int) -> SafeString | str:
     if worker.excluded_queues:
-        excluded = display.listed(without_lists(worker.excluded_queues), most=most)
+        excluded = display.name_list(without_comma_lists(worker.excluded_queues), most=most)
         return format_html(_("all except {queues}"), queues=excluded)
-    return _("all") if worker.queues is None else display.listed(without_lists(worker.queues), most=most)
+    return (
+        _("all")
+        if worker.queues is None
+        else display.name_list(without_comma_lists(worker.queues), most=most)
+    )

@@ -8,23 +8,23 @@ from django.db import OperationalError
 from django.utils.translation import gettext as _
 
 from django_backwave.alerts import decide
-from django_backwave.alerts.decide import Finding, Unread
-from django_backwave.alerts.links import link
-from django_backwave.base.why_messages import visible
+from django_backwave.alerts.decide import Finding, UnreadSources
+from django_backwave.alerts.links import admin_url
+from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
-from django_backwave.models.readable import is_unreadable
+from django_backwave.models.readable import is_unreadable_error
 from django_backwave.monitoring import needs_attention
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads.metrics import Figures
-from django_backwave.store.database.aliases import watched
-from django_backwave.store.database.errors import is_of_database
+from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.store.database.aliases import aliases_with_jobs
+from django_backwave.store.database.errors import is_database_error
 from django_backwave.store.database.locking import has_row_locks
 
 logger = get_logger("monitoring")
 
 
-class Survey:
+class FindingCollector:
     """Collects the findings of one poll in ``seen``, and what could not be checked in ``unread``.
 
     ``current_keys`` maps the key that earlier releases give a finding to its current key.
@@ -33,50 +33,50 @@ class Survey:
     def __init__(self, now: float, *, after_drain: bool) -> None:
         self._now, self._after_drain = now, after_drain
         self.seen: dict[str, Finding] = {}
-        self.unread = Unread(set(), set(), set())
+        self.unread = UnreadSources(set(), set(), set())
         self.current_keys: dict[str, str] = {}
 
     def read_databases(self, errors: Mapping[str, Exception]) -> None:
         """Check each database. ``errors``: the errors, by alias, from trying to take the turn."""
-        for using in watched():
-            figures = Figures(using)
+        for using in aliases_with_jobs():
+            figures = Metrics(using)
             # Don't wait a second time for a server that is unreachable.
             figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
             if not figures.failed:
-                figures.read(partial(self._judge, figures))
+                figures.read(partial(self._check_database, figures))
             if figures.failed:
                 self.unread.databases.add(using)
-                self._add(Concern(_("The database does not answer, or not in time."), ""), using)
+                self._add_finding(Concern(_("The database does not answer, or not in time."), ""), using)
         for key, finding in self.seen.items():
             # An undelivered outbox is only a symptom of the unreachable database.
-            if self.unread.databases and decide.about(key)[0] == "undelivered":
+            if self.unread.databases and decide.parse_key(key)[0] == "undelivered":
                 self.seen[key] = finding._replace(is_echo=True)
 
-    def _judge(self, figures: Figures) -> None:
-        using, guard = figures.using, partial(self._isolating, figures.using)
+    def _check_database(self, figures: Metrics) -> None:
+        using, guard = figures.using, partial(self._isolate_rule_errors, figures.using)
         deaths: dict[object, float] = {}
         with guard("given-up"):
-            deaths = _last_deaths(figures)
-            if figures.more_given_up:
+            deaths = _latest_dead_letter_times(figures)
+            if figures.has_more_dead:
                 self.unread.dead_letters.add(using)
-        for concern in needs_attention.concerns(figures, guard):
+        for concern in needs_attention.overview_concerns(figures, guard):
             if not (self._after_drain and concern.rule == "no-worker"):
                 with guard(concern.rule):
-                    self._add(concern, using, last_death=deaths.get(concern.subject, 0.0))
+                    self._add_finding(concern, using, last_death=deaths.get(concern.subject, 0.0))
         # Keep the findings that are mere symptoms (echoes), or they would count as resolved. After a drain,
         # "no-worker" is not reported, so an unserved queue is then a finding of its own.
         own = ("unserved", "unserved-lane") if self._after_drain else ()
-        for concern in needs_attention.judged(figures, guard):
+        for concern in needs_attention.concerns_except_dead_letters(figures, guard):
             with guard(concern.rule):
-                self._add(concern, using, is_echo=concern.rule not in own)
+                self._add_finding(concern, using, is_echo=concern.rule not in own)
 
     @contextmanager
-    def _isolating(self, using: str, rule: str) -> Iterator[None]:
+    def _isolate_rule_errors(self, using: str, rule: str) -> Iterator[None]:
         """Turn a rule's exception into a finding. Re-raise database errors, which would fail every rule."""
         try:
             yield
         except Exception as error:
-            if is_of_database(error) and not is_unreadable(error):
+            if is_database_error(error) and not is_unreadable_error(error):
                 raise
             if (using, rule) not in self.unread.rules:
                 self.unread.rules.add((using, rule))
@@ -86,9 +86,11 @@ class Survey:
                 logger.warning(line, using, rule, error_name, exc_info=error)
                 text = _("The rule %(rule)s can't be checked: %(error)s. See action=rule_failed in the log.")
                 text %= {"rule": rule, "error": error_name}
-                self._add(Concern(text, "", rule="rule-failed", subject=rule), using)
+                self._add_finding(Concern(text, "", rule="rule-failed", subject=rule), using)
 
-    def _add(self, concern: Concern, using: str, *, last_death: float = 0.0, is_echo: bool = False) -> None:
+    def _add_finding(
+        self, concern: Concern, using: str, *, last_death: float = 0.0, is_echo: bool = False
+    ) -> None:
         """Add a finding unless its key already has one. ``last_death``: when its newest dead letter ended."""
         identity = (using, concern.rule, concern.queue, concern.subject)
         if (key := decide.key_of(*identity)) in self.seen:
@@ -96,8 +98,8 @@ class Survey:
         self.current_keys[decide.former_key_of(*identity)] = key
         self.seen[key] = Finding(
             database=using,
-            text=_text(concern, using),
-            url=link(using, concern),
+            text=_finding_text(concern, using),
+            url=admin_url(using, concern),
             first_seen=self._now,
             last_seen=self._now,
             last_death=last_death,
@@ -107,16 +109,20 @@ class Survey:
         )
 
 
-def _last_deaths(figures: Figures) -> dict[object, float]:
+def _latest_dead_letter_times(figures: Metrics) -> dict[object, float]:
     """Return when the newest dead letter of each job name and error ended."""
-    newest = {ids[0]: group for group, ids in figures.given_up.items()}
+    newest = {ids[0]: group for group, ids in figures.dead_by_error.items()}
     ends = Job.objects.using(figures.using).filter(pk__in=newest).values_list("pk", "finished_at")
     return {newest[job_id]: end.timestamp() for job_id, end in ends if end}
 
 
-def _text(concern: Concern, using: str) -> str:
+def _finding_text(concern: Concern, using: str) -> str:
     """Return a concern's text without its tenant, and with its database if there are several."""
     text = concern.text
     if concern.gate:
-        text = text.replace(visible(concern.gate), visible(concern.subject))
-    return _("Database %(database)s: %(text)s") % {"database": using, "text": text} if watched()[1:] else text
+        text = text.replace(quote_if_unprintable(concern.gate), quote_if_unprintable(concern.subject))
+    return (
+        _("Database %(database)s: %(text)s") % {"database": using, "text": text}
+        if aliases_with_jobs()[1:]
+        else text
+    )

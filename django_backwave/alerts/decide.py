@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 #: How long a finding must last to be reported, and be gone to be resolved. Deploys take less time.
-OPENS_AFTER = 45.0
-CLEARS_AFTER = 300.0
+REPORT_AFTER_SECONDS = 45.0
+RESOLVE_AFTER_SECONDS = 300.0
 
 #: The minimum time between digests that only add dead letters to a finding. It is less than an hour, because
 #: an hourly cron job may run early.
-MORE_AFTER = 3500.0
+REPEAT_AFTER_SECONDS = 3500.0
 
 
 class Finding(NamedTuple):
@@ -25,7 +25,7 @@ class Finding(NamedTuple):
     last_death: float = 0.0  # for dead letters: when the newest one ended
     is_echo: bool = False  # this is only a symptom, and another finding names the cause
     is_news: bool = False  # the finding has yet to be reported in a digest
-    told_at: float | None = None
+    reported_at: float | None = None
     was_gone: bool = False  # the last poll no longer found the problem
     number: int | None = None  # how many jobs or attempts are affected
     queues_used: Sequence[str] = ()  # the queues in which the ALERT function enqueued jobs for this finding
@@ -38,7 +38,7 @@ type Findings = Mapping[str, Finding]
 
 def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
     """Return a finding's key, which ``parse_key`` can parse."""
-    return repr(_plain((database, rule, queue, subject)))
+    return repr(_as_literal((database, rule, queue, subject)))
 
 
 def former_key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
@@ -46,16 +46,16 @@ def former_key_of(database: str, rule: str, queue: str | None, subject: object) 
     return repr((database, rule, queue, subject))
 
 
-def _plain(value: object) -> object:
+def _as_literal(value: object) -> object:
     """Return a value whose ``repr`` is a literal, also for a subclass of ``str`` with its own ``__str__``."""
     if isinstance(value, tuple):
-        return tuple(map(_plain, value))
+        return tuple(map(_as_literal, value))
     if isinstance(value, str):
         return str.__str__(value)
     return value if value is None else str(value)
 
 
-def about(key: str) -> tuple[str, str | None, Any]:
+def parse_key(key: str) -> tuple[str, str | None, Any]:
     """Return the rule, the queue and the subject in a key."""
     try:
         _, rule, queue, subject = literal_eval(key)
@@ -71,12 +71,12 @@ def with_current_keys(kept: Findings, current_keys: Mapping[str, str]) -> Findin
     for stored_key, finding in kept.items():
         key = current_keys.get(stored_key, stored_key)
         # Workers of two releases may have stored both keys. The finding that was reported wins.
-        if key not in renamed or renamed[key].told_at is None:
+        if key not in renamed or renamed[key].reported_at is None:
             renamed[key] = finding
     return renamed
 
 
-class Unread(NamedTuple):
+class UnreadSources(NamedTuple):
     """The databases that a poll could not read, and those with more dead letters than a poll reads.
 
     ``rules`` has the database and the name of each rule whose check has raised an exception.
@@ -89,33 +89,35 @@ class Unread(NamedTuple):
     def may_hide(self, key: str, finding: Finding) -> bool:
         """Whether the poll could not check this finding, so that its absence proves nothing."""
         where = finding.database
-        if (where, about(key)[0]) in self.rules:
+        if (where, parse_key(key)[0]) in self.rules:
             return True
         return where in self.databases or (bool(finding.last_death) and where in self.dead_letters)
 
 
-def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_once: bool) -> Findings:
+def merge_findings(
+    kept: Findings, seen: Findings, now: float, *, unread: UnreadSources, at_once: bool
+) -> Findings:
     """Merge a poll's findings into the stored ones. ``at_once``: report them without a confirming poll."""
     found = {
         key: each._replace(last_seen=now) if unread.may_hide(key, each) else each._replace(was_gone=True)
         for key, each in kept.items()
-        if each.is_news or each.told_at is not None
+        if each.is_news or each.reported_at is not None
     }
     for key, each in seen.items():
         old = kept.get(key, each._replace(last_death=0.0))
         if each.last_death:  # dead letters don't go away by themselves, so they need no confirming poll
             is_news = each.last_death > old.last_death
             if is_news and old.was_gone:  # an operator cleared the old ones, and believes the cause is fixed
-                old = old._replace(told_at=None)
+                old = old._replace(reported_at=None)
         else:
             if old.is_echo:  # a symptom may outlast its cause by a moment, so restart its timer
                 old = old._replace(first_seen=now)
-            has_lasted = at_once or abs(now - old.first_seen) >= OPENS_AFTER
-            is_news = has_lasted and old.told_at is None and not each.is_echo
+            has_lasted = at_once or abs(now - old.first_seen) >= REPORT_AFTER_SECONDS
+            is_news = has_lasted and old.reported_at is None and not each.is_echo
         found[key] = each._replace(
             first_seen=old.first_seen,
             is_news=is_news or old.is_news,
-            told_at=old.told_at,
+            reported_at=old.reported_at,
             queues_used=old.queues_used,
         )
     return found
@@ -123,28 +125,28 @@ def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_onc
 
 def is_resolved(finding: Finding, now: float) -> bool:
     """Whether a reported finding has been gone for long enough to count as resolved."""
-    return finding.told_at is not None and now - finding.last_seen >= CLEARS_AFTER
+    return finding.reported_at is not None and now - finding.last_seen >= RESOLVE_AFTER_SECONDS
 
 
-def is_due(finding: Finding, now: float) -> bool:
+def is_digest_due(finding: Finding, now: float) -> bool:
     """Whether a finding is a reason for a digest."""
-    is_quiet = finding.told_at is not None and abs(now - finding.told_at) < MORE_AFTER
+    is_quiet = finding.reported_at is not None and abs(now - finding.reported_at) < REPEAT_AFTER_SECONDS
     return (finding.is_news and not is_quiet) or is_resolved(finding, now)
 
 
-def told(findings: Findings, now: float, queues_used: Sequence[str]) -> Findings:
+def mark_reported(findings: Findings, now: float, queues_used: Sequence[str]) -> Findings:
     """Return the findings to store after a digest: new ones marked as reported, resolved ones dropped."""
     return {
-        key: each._replace(is_news=False, told_at=now, queues_used=queues_used) if each.is_news else each
+        key: each._replace(is_news=False, reported_at=now, queues_used=queues_used) if each.is_news else each
         for key, each in findings.items()
         if not is_resolved(each, now)
     }
 
 
-def waiting_digests(findings: Findings) -> list[str]:
+def queues_with_stuck_digests(findings: Findings) -> list[str]:
     """Return the queues in which the ALERT function enqueued a digest, but whose jobs don't run now."""
     used = {queue for each in findings.values() for queue in each.queues_used}
-    stuck = [about(key) for key, each in findings.items() if not each.was_gone]
+    stuck = [parse_key(key) for key, each in findings.items() if not each.was_gone]
     if any(rule == "no-worker" for rule, _, _ in stuck):
         return sorted(used)
     return sorted(

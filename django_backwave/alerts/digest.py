@@ -7,7 +7,7 @@ from typing import Literal
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.alerts.decide import Finding, Findings, about, is_resolved
+from django_backwave.alerts.decide import Finding, Findings, is_resolved, parse_key
 
 #: The most findings that each section of a digest lists.
 MOST_LISTED = 10
@@ -68,9 +68,9 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     resolved = [each._replace(url="") for each in findings.values() if is_resolved(each, now)]
     others = [each for each in findings.values() if not is_resolved(each, now)]
     # The subject shows the first finding, so sort an outage before the dead letters that it may have caused.
-    others.sort(key=lambda each: (each.told_at is not None, bool(each.last_death)))
+    others.sort(key=lambda each: (each.reported_at is not None, bool(each.last_death)))
     new = [each for each in others if each.is_news]
-    still = [each for each in others if each.told_at is not None and not each.is_news]
+    still = [each for each in others if each.reported_at is not None and not each.is_news]
     if new:
         subject = shorten(new[0].text, 120, placeholder=" …") + (f" (+{len(new) - 1})" if new[1:] else "")
     elif still:
@@ -80,14 +80,14 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     else:
         subject = _("All is well again")
     parts = [
-        _part(_("New:"), [each for each in new if each.told_at is None]),
-        _part(_("Now in total:"), [each for each in new if each.told_at is not None]),
+        _part(_("New:"), [each for each in new if each.reported_at is None]),
+        _part(_("Now in total:"), [each for each in new if each.reported_at is not None]),
         _part(_("Still open:"), still),
         _part(_("Resolved:"), resolved),
     ]
     parts.append(overview and _("Overview: %(url)s") % {"url": overview})
     text = "\n\n".join(filter(None, parts))
-    known = (item for item in findings.items() if item[1].is_news or item[1].told_at is not None)
+    known = (item for item in findings.items() if item[1].is_news or item[1].reported_at is not None)
     problems = tuple(_problem(key, each, now) for key, each in known)
     return Digest(
         subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still), problems=problems
@@ -95,7 +95,7 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
 
 
 def _problem(key: str, finding: Finding, now: float) -> Problem:
-    rule, queue, subject = about(key)
+    rule, queue, subject = parse_key(key)
     name = subject[0] if isinstance(subject, tuple) else subject
     return Problem(
         key=key,

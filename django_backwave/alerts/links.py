@@ -18,29 +18,29 @@ if TYPE_CHECKING:  # a system check imports this module, and should not load mon
 _DOMAIN = re.compile(r"([\w-]+\.)+(?!(localhost|local|internal)$)[a-z][\w-]*", re.IGNORECASE)
 
 
-def origin() -> str:
+def site_origin() -> str:
     """Return ``SITE_URL``, or else the first public domain in ``ALLOWED_HOSTS``, or else an empty string."""
     domains = filter(_DOMAIN.fullmatch, (host.removeprefix(".") for host in settings.ALLOWED_HOSTS))
     return str(conf.value("SITE_URL") or next((f"https://{each}" for each in domains), "")).rstrip("/")
 
 
-def link(using: str, concern: Concern | None = None) -> str:
+def admin_url(using: str, concern: Concern | None = None) -> str:
     """Return the URL of a concern's list, or else of the overview; empty if no admin site has the pages."""
     set_script_prefix(settings.FORCE_SCRIPT_NAME or "/")  # Django sets it only in the main thread
     with suppress(Exception):  # an error in the URLconf must not prevent the alert
-        return origin() + _path(using, concern)
+        return site_origin() + _admin_path(using, concern)
     return ""
 
 
-def _path(using: str, concern: Concern | None) -> str:
+def _admin_path(using: str, concern: Concern | None) -> str:
     # Import here, because a project may have no admin.
     from django.contrib.admin.sites import all_sites
 
-    from django_backwave.admin.common.databases import main_of, site_name
+    from django_backwave.admin.common.databases import main_site_of, site_name
 
     mounted = get_resolver().app_dict["admin"]
     sites = (site for site in all_sites if site.name in mounted and site.is_registered(Job))
-    main = min((main_of(site) for site in sites), key=lambda site: (site.name != "admin", site.name))
+    main = min((main_site_of(site) for site in sites), key=lambda site: (site.name != "admin", site.name))
     if concern and concern.model:
         for site in [site_name(main, using), *([main.name] if using == conf.usual_database() else [])]:
             with suppress(NoReverseMatch):

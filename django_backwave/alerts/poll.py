@@ -14,57 +14,61 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf, shards
 from django_backwave.alerts import decide, store
-from django_backwave.alerts.collect import Survey
+from django_backwave.alerts.collect import FindingCollector
 from django_backwave.alerts.decide import Findings
 from django_backwave.alerts.digest import digest_of
-from django_backwave.alerts.links import link
+from django_backwave.alerts.links import admin_url
 from django_backwave.client import hooks
 from django_backwave.logs import get_logger
 from django_backwave.models import Alert
-from django_backwave.monitoring.reads.metrics import TIME_LIMIT
+from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS
 from django_backwave.store.database import clock
-from django_backwave.store.database.aliases import watched
-from django_backwave.store.database.errors import is_of_database
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.aliases import aliases_with_jobs
+from django_backwave.store.database.errors import is_database_error
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.worker.database import leaked_connections
-from django_backwave.worker.database.sessions import own_connection, route_of
+from django_backwave.worker.database.sessions import configure_worker_connection, route_of
 from django_backwave.worker.database.shared_connection import SharedConnection
-from django_backwave.worker.suppress_tracing import own_thread
+from django_backwave.worker.suppress_tracing import untraced_thread
 
 logger = get_logger("monitoring")
 
 #: How long to wait for the project's ALERT function.
-CALL_TIMEOUT = 120.0
+CALL_TIMEOUT_SECONDS = 120.0
 
 #: The timeout for the statements that the metrics' own time limit doesn't cover.
-STATEMENT = 2 * TIME_LIMIT
+ALERT_STATEMENT_TIMEOUT_SECONDS = 2 * STATEMENT_TIMEOUT_SECONDS
 
 #: If no process has polled for this long, no worker is running that would confirm a single poll's findings.
-UNWATCHED_AFTER = 150.0
+UNWATCHED_AFTER_SECONDS = 150.0
 
 
 class DigestWaits(Exception):
     """The project's function has handed a digest to a job that can't run."""
 
 
-def look(*, rest: float = 0.0, after_drain: bool = False, shared: SharedConnection | None = None) -> bool:
+def poll_alerts(
+    *, rest: float = 0.0, after_drain: bool = False, shared: SharedConnection | None = None
+) -> bool:
     """Poll, unless another process is polling or did within ``rest`` seconds. Return False after a failure.
 
     A caller without ``rest`` may not poll again for hours. ``after_drain``: the caller is a worker that has
     just finished its drain, so the lack of live workers is not reported. ``shared``: a worker's connection.
     """
     try:
-        _within(store.TURN, "alert-look", partial(_look, rest, after_drain, shared))
+        _call_with_timeout(store.TURN_SECONDS, "alert-look", partial(_poll_once, rest, after_drain, shared))
     except (Exception, SystemExit, CancelledError) as error:
         # In an outage every worker gets here every minute, and an ERROR might be mailed.
-        level = logging.WARNING if is_of_database(error) or isinstance(error, DigestWaits) else logging.ERROR
+        level = (
+            logging.WARNING if is_database_error(error) or isinstance(error, DigestWaits) else logging.ERROR
+        )
         line = "action=alert_failed error=%s: the next check tries again"
         logger.log(level, line, type(error).__name__, exc_info=error)
         return False
     return True
 
 
-def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
+def _call_with_timeout(seconds: float, name: str, function: Callable[[], object]) -> None:
     """Call a function in a new thread. After ``seconds``, abandon the thread and raise TimeoutError."""
     ended = Future[BaseException | None]()
 
@@ -78,48 +82,50 @@ def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
         else:
             ended.set_result(None)
 
-    (thread := own_thread(name, run)).start()
+    (thread := untraced_thread(name, run)).start()
     thread.join(seconds)
     if not ended.done():
-        leaked_connections.cut_those_of(thread)  # otherwise each timed-out call would leak a connection
+        leaked_connections.cut_connections_of(thread)  # otherwise each timed-out call would leak a connection
         raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
     if error := ended.result():
         raise error
 
 
-def _look(rest: float, after_drain: bool, shared: SharedConnection | None) -> None:
+def _poll_once(rest: float, after_drain: bool, shared: SharedConnection | None) -> None:
     rows: dict[str, Alert] = {}
     findings: Findings | None = None
     try:
-        with _connected(shared):
+        with _hold_connections(shared):
             errors = _take_turn(rows, rest, shared)
             if errors is None:
                 return
             newest = max(rows.values(), key=lambda row: row.version)
             now = clock.read(next(iter(rows))).timestamp()
-            survey = Survey(now, after_drain=after_drain)
+            survey = FindingCollector(now, after_drain=after_drain)
             survey.read_databases(errors)
-        is_unwatched = newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER
+        is_unwatched = (
+            newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER_SECONDS
+        )
         kept = decide.with_current_keys(store.findings_of(newest), survey.current_keys)
-        findings = decide.merged(
+        findings = decide.merge_findings(
             kept, survey.seen, now, unread=survey.unread, at_once=is_unwatched and not rest
         )
-        if any(decide.is_due(each, now) for each in findings.values()):
-            findings = decide.told(findings, now, _deliver(findings, now))
+        if any(decide.is_digest_due(each, now) for each in findings.values()):
+            findings = decide.mark_reported(findings, now, _deliver_digest(findings, now))
         # A stuck digest is not sent again, because its job is safely stored, and every copy would arrive.
-        if queues := decide.waiting_digests(findings):
+        if queues := decide.queues_with_stuck_digests(findings):
             raise DigestWaits(
                 f"ALERT has put a digest into the queue {', '.join(queues)}, whose jobs don't run now. "
                 "Run backwave_status to see why, and let ALERT send without a job."
             )
     finally:
         if rows:
-            with _connected(shared):
+            with _hold_connections(shared):
                 _end_turn(rows, findings)
 
 
 @contextmanager
-def _connected(shared: SharedConnection | None) -> Iterator[None]:
+def _hold_connections(shared: SharedConnection | None) -> Iterator[None]:
     """Hold connections only within the block. The project's function may take long, and may need one."""
     try:
         with nullcontext() if shared is None else shared.turn(urgent=True):
@@ -137,13 +143,13 @@ def _take_turn(
     This also sets timeouts on this thread's connections.
     """
     errors: dict[str, Exception] = {}
-    for using in watched():
+    for using in aliases_with_jobs():
         try:
-            with unless_silent(using):
+            with fail_if_unresponsive(using):
                 if shared is None or using != shared.using:
                     route_of(using)
-                    own_connection(using, lease=2 * STATEMENT)
-                row = store.take(using=using, rest=0.0 if rows else rest)
+                    configure_worker_connection(using, lease=2 * ALERT_STATEMENT_TIMEOUT_SECONDS)
+                row = store.take_turn(using=using, rest=0.0 if rows else rest)
         except (DatabaseError, InterfaceError) as error:
             errors[using] = error
             continue
@@ -161,16 +167,18 @@ def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
         # Errors are harmless: the turn expires, and if no database stores the findings, the digest repeats.
         with suppress(DatabaseError, InterfaceError):
             if findings is not None:
-                store.keep(row, findings, version=version, using=using)
-            store.release(row, using=using)
+                store.save_findings(row, findings, version=version, using=using)
+            store.release_turn(row, using=using)
 
 
-def _deliver(findings: Findings, now: float) -> list[str]:
+def _deliver_digest(findings: Findings, now: float) -> list[str]:
     """Call the project's function, and return the queues of the jobs that it has enqueued."""
-    digest = digest_of(findings, now, overview=link(conf.usual_database()))
+    digest = digest_of(findings, now, overview=admin_url(conf.usual_database()))
     function = import_string(conf.value("ALERT"))
     call = async_to_sync(function) if iscoroutinefunction(function) else function
     used = set[str]()
-    _within(CALL_TIMEOUT, "alert-call", lambda: (hooks.queues_used.set(used), call(digest)))
+    _call_with_timeout(
+        CALL_TIMEOUT_SECONDS, "alert-call", lambda: (hooks.queues_used.set(used), call(digest))
+    )
     logger.info("action=alert_sent: %s", digest.subject)
     return sorted(used)

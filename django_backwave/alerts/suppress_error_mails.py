@@ -8,23 +8,28 @@ from django_backwave import conf, mistakes
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.compat import tasks_logger
 
-_CELERYS = ("celery.app.trace", "celery.worker.request")
-_OURS = ("django_backwave.worker", "django_backwave.celery")
-_ENDS = ("action=attempt_ended", "action=lease_expired", "action=task_failed", "action=message_refused")
+_CELERY_LOGGERS = ("celery.app.trace", "celery.worker.request")
+_BACKWAVE_LOGGERS = ("django_backwave.worker", "django_backwave.celery")
+_JOB_END_ACTIONS = (
+    "action=attempt_ended",
+    "action=lease_expired",
+    "action=task_failed",
+    "action=message_refused",
+)
 
 
-def hold_back() -> None:
+def install_filters() -> None:
     """Add a filter to the loggers that report the ends of jobs."""
-    for name in (tasks_logger.name, *_CELERYS, *_OURS):
-        logging.getLogger(name).addFilter(_mark)
+    for name in (tasks_logger.name, *_CELERY_LOGGERS, *_BACKWAVE_LOGGERS):
+        logging.getLogger(name).addFilter(_mark_unmailed)
 
 
-def _mark(record: logging.LogRecord) -> bool:
+def _mark_unmailed(record: logging.LogRecord) -> bool:
     """Mark a record about a job's end, and make every ``AdminEmailHandler`` skip marked records.
 
     The handlers are looked up each time, because projects add them late, as in Celery's signals.
     """
-    if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_of_end(record):
+    if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_about_job_end(record):
         vars(record)["_backwave_unmailed"] = True  # mark the record, as a handler may run in another thread
         logger: logging.Logger | None = logging.getLogger(record.name)
         while logger is not None:
@@ -32,17 +37,19 @@ def _mark(record: logging.LogRecord) -> bool:
                 behind_queue = getattr(getattr(handler, "listener", None), "handlers", ())
                 for each in (handler, *behind_queue):
                     if isinstance(each, AdminEmailHandler):
-                        each.addFilter(_is_mailed)
+                        each.addFilter(_should_mail)
             logger = logger.parent
     return True
 
 
-def _is_of_end(record: logging.LogRecord) -> bool:
+def _is_about_job_end(record: logging.LogRecord) -> bool:
     """Whether a record is about a BackWave job's end. Other backends' tasks are in no digest."""
-    if record.name in _OURS:
-        return str(record.msg).startswith(_ENDS)
-    return reporting_attempt.get() or (record.name in _CELERYS and bool(mistakes.running.get()))
+    if record.name in _BACKWAVE_LOGGERS:
+        return str(record.msg).startswith(_JOB_END_ACTIONS)
+    return reporting_attempt.get() or (
+        record.name in _CELERY_LOGGERS and bool(mistakes.running_job_name.get())
+    )
 
 
-def _is_mailed(record: logging.LogRecord) -> bool:
+def _should_mail(record: logging.LogRecord) -> bool:
     return "_backwave_unmailed" not in vars(record)

@@ -10,8 +10,8 @@ from django_backwave import conf
 
 _EXAMPLE = '{"HOST": "rabbit.example", "USER": "shop", "PASSWORD": "…", "VHOST": "/", "TLS": True}'
 
-_TEXTS = {"HOST": "localhost", "USER": "guest", "PASSWORD": "guest", "VHOST": "/"}
-_KEYS = (*_TEXTS, "PORT", "TLS")
+_STRING_DEFAULTS = {"HOST": "localhost", "USER": "guest", "PASSWORD": "guest", "VHOST": "/"}
+_KEYS = (*_STRING_DEFAULTS, "PORT", "TLS")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,7 +29,7 @@ class Broker:
         return f"{self.host}:{self.port}"
 
 
-def configured() -> Broker | None:
+def configured_broker() -> Broker | None:
     """Return the broker of the settings, if they have one. Raises ImproperlyConfigured."""
     given = conf.value("RABBITMQ")
     if given is None:
@@ -44,13 +44,13 @@ def configured() -> Broker | None:
         raise ImproperlyConfigured(
             f"BACKWAVE['RABBITMQ'] has the unknown key {key!r}. The keys are: {', '.join(_KEYS)}."
         )
-    texts = {key: _text(key, given.get(key)) for key in _TEXTS}
-    host, tls = texts["HOST"].strip(), _tls(given.get("TLS"))
+    texts = {key: _parse_string(key, given.get(key)) for key in _STRING_DEFAULTS}
+    host, tls = texts["HOST"].strip(), _parse_tls(given.get("TLS"))
     if any(mark in host for mark in "/@, ") or host.count(":") == 1:
-        raise _wrong("HOST", "one host name or address, without a scheme, a user or a port")
+        raise _invalid_setting_error("HOST", "one host name or address, without a scheme, a user or a port")
     return Broker(
         host=host.strip("[]"),
-        port=_port(given.get("PORT") or (5671 if tls else 5672)),
+        port=_parse_port(given.get("PORT") or (5671 if tls else 5672)),
         user=texts["USER"],
         password=texts["PASSWORD"],
         vhost=texts["VHOST"],
@@ -58,25 +58,25 @@ def configured() -> Broker | None:
     )
 
 
-def _text(key: str, value: Any) -> str:
+def _parse_string(key: str, value: Any) -> str:
     if not isinstance(value, str | None):
-        raise _wrong(key, "a string")
-    return value if value and value.strip() else _TEXTS[key]
+        raise _invalid_setting_error(key, "a string")
+    return value if value and value.strip() else _STRING_DEFAULTS[key]
 
 
-def _port(value: Any) -> int:
+def _parse_port(value: Any) -> int:
     text = str(value).strip()
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 2**16):
-        raise _wrong("PORT", "a number from 1 to 65535")
+        raise _invalid_setting_error("PORT", "a number from 1 to 65535")
     return int(text)
 
 
-def _tls(value: Any) -> bool | SSLContext:
-    flag = conf.from_text(value, False) if isinstance(value, str) and value else value or False
+def _parse_tls(value: Any) -> bool | SSLContext:
+    flag = conf.parse_env_string(value, False) if isinstance(value, str) and value else value or False
     if not isinstance(flag, bool | SSLContext):
-        raise _wrong("TLS", "True, False or an ssl.SSLContext")
+        raise _invalid_setting_error("TLS", "True, False or an ssl.SSLContext")
     return flag
 
 
-def _wrong(key: str, rule: str) -> ImproperlyConfigured:
+def _invalid_setting_error(key: str, rule: str) -> ImproperlyConfigured:
     return ImproperlyConfigured(f"BACKWAVE['RABBITMQ'][{key!r}] must be {rule}. For example: {_EXAMPLE}")

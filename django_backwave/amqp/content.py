@@ -11,10 +11,10 @@ from io import BytesIO
 from typing import NamedTuple
 
 #: The most bytes that a body may decompress to. A few kilobytes of gzip can hold gigabytes.
-MOST_UNPACKED = 64 * 2**20
+MAX_DECOMPRESSED_BYTES = 64 * 2**20
 
 #: Keyed by HTTP's names. On reading, both formats are accepted under any name, because senders mix them up.
-PACKERS: dict[str, Callable[[bytes], bytes]] = {
+COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": lambda data: gzip.compress(data, mtime=0),
     "x-gzip": lambda data: gzip.compress(data, mtime=0),
     "deflate": zlib.compress,
@@ -22,10 +22,22 @@ PACKERS: dict[str, Callable[[bytes], bytes]] = {
 }
 
 #: Values of ``content_encoding`` that mean "not encoded". Some senders put the kind of content there.
-_PLAIN = ("", "identity", "none", "binary", "7bit", "8bit", "string", "text", "plain", "json", "xml")
+_IDENTITY_ENCODINGS = (
+    "",
+    "identity",
+    "none",
+    "binary",
+    "7bit",
+    "8bit",
+    "string",
+    "text",
+    "plain",
+    "json",
+    "xml",
+)
 
 #: Python has codecs of these names, but they are not charsets, and some take quadratic time.
-_NO_CHARSETS = ("idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape")
+_NON_CHARSET_CODECS = ("idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape")
 
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([^"';\s]*)""", re.IGNORECASE)
 
@@ -39,72 +51,74 @@ class Declared(NamedTuple):
 
 
 @lru_cache(maxsize=256)  # nearly all messages have the same values
-def declared(content_type: str, content_encoding: str) -> Declared:
+def parse_content_properties(content_type: str, content_encoding: str) -> Declared:
     """Parse both properties. kombu puts the charset in the second, and Spring writes ``gzip:UTF-8`` there."""
     words = [word.strip().lower() for word in re.split("[,:]", content_encoding)]
-    others = [word for word in words if word not in (*PACKERS, *_PLAIN) and "/" not in word]
-    charsets = [word for word in others if _codec(word)]
+    others = [word for word in words if word not in (*COMPRESSORS, *_IDENTITY_ENCODINGS) and "/" not in word]
+    charsets = [word for word in others if _find_codec(word)]
     named = _CHARSET.search(content_type)
     return Declared(
-        charset=named[1] if named and named[1].lower() not in _PLAIN else (charsets or ["utf-8"])[0],
-        packed=tuple(word for word in words if word in PACKERS),
+        charset=named[1]
+        if named and named[1].lower() not in _IDENTITY_ENCODINGS
+        else (charsets or ["utf-8"])[0],
+        packed=tuple(word for word in words if word in COMPRESSORS),
         unknown=tuple(word for word in others if word not in charsets),
     )
 
 
-def _codec(charset: str) -> str | None:
+def _find_codec(charset: str) -> str | None:
     with suppress(LookupError, ValueError):
-        if charset.isascii() and (name := codecs.lookup(charset).name) not in _NO_CHARSETS:
+        if charset.isascii() and (name := codecs.lookup(charset).name) not in _NON_CHARSET_CODECS:
             "a".encode(name)  # raises for codecs such as base64 and hex, which are not charsets
             return name
     return None
 
 
-def _known(charset: str) -> str:
-    if (codec := _codec(charset)) is None:
+def _require_codec(charset: str) -> str:
+    if (codec := _find_codec(charset)) is None:
         raise ValueError(f"The charset {charset!r} is unknown. Use one that Python has, such as utf-8.")
     return codec
 
 
-def packed(text: str, how: Declared) -> bytes:
+def encode_and_compress(text: str, how: Declared) -> bytes:
     """Encode a string in the declared charset, and apply the declared compressions."""
-    data = text.encode(_known(how.charset))
+    data = text.encode(_require_codec(how.charset))
     for name in how.packed:
-        data = PACKERS[name](data)
+        data = COMPRESSORS[name](data)
     return data
 
 
-def unpacked(data: bytes, name: str) -> bytes:
+def decompress(data: bytes, name: str) -> bytes:
     """Decompress gzip, zlib or raw deflate data. ``name`` is the declared format, for error messages."""
     try:
-        plain = _gunzipped(data) if data.startswith(b"\x1f\x8b") else _inflated(data)
+        plain = _gunzip(data) if data.startswith(b"\x1f\x8b") else _inflate(data)
     except (OSError, EOFError, zlib.error) as error:
         raise ValueError(f"The message says that its body is {name}, but it is not: {error}.") from None
-    if len(plain) > MOST_UNPACKED:
+    if len(plain) > MAX_DECOMPRESSED_BYTES:
         raise ValueError(
-            f"The message's body unpacks to more than {MOST_UNPACKED // 2**20} MiB. Unpack message.raw in "
+            f"The message's body unpacks to more than {MAX_DECOMPRESSED_BYTES // 2**20} MiB. Unpack message.raw in "
             "pieces, or send less."
         )
     return plain
 
 
-def _gunzipped(data: bytes) -> bytes:
+def _gunzip(data: bytes) -> bytes:
     with gzip.GzipFile(fileobj=BytesIO(data)) as file:
-        return file.read(MOST_UNPACKED + 1)
+        return file.read(MAX_DECOMPRESSED_BYTES + 1)
 
 
-def _inflated(data: bytes) -> bytes:
+def _inflate(data: bytes) -> bytes:
     has_header = len(data) > 1 and data[0] & 0x0F == zlib.DEFLATED and int.from_bytes(data[:2]) % 31 == 0
     stream = zlib.decompressobj(zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS)
-    plain = stream.decompress(data, MOST_UNPACKED + 1)
-    if len(plain) <= MOST_UNPACKED and (stream.unused_data or not stream.eof):
+    plain = stream.decompress(data, MAX_DECOMPRESSED_BYTES + 1)
+    if len(plain) <= MAX_DECOMPRESSED_BYTES and (stream.unused_data or not stream.eof):
         raise EOFError("the packed data and the body end at different places")
     return plain
 
 
-def text(data: bytes, charset: str) -> str:
+def decode_text(data: bytes, charset: str) -> str:
     """Decode uncompressed bytes to a string, without a byte order mark."""
-    codec = _known(charset)
+    codec = _require_codec(charset)
     if codec == "ascii":  # many senders declare ASCII for any text
         codec = "utf-8"
     elif codec in ("utf-16", "utf-32") and not data.startswith((b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff")):

@@ -12,7 +12,7 @@ from django_backwave.store.database import clock
 logger = get_logger("rabbitmq")
 
 #: For each message: None if it was confirmed and routed, or else the error.
-type Answers = list[Exception | None]
+type SendResults = list[Exception | None]
 
 
 class Link:
@@ -32,14 +32,14 @@ class Link:
     def close(self) -> None:
         """End the connection."""
 
-    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
+    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> SendResults:
         """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
         error = BrokerUnavailable("BACKWAVE['RABBITMQ'] is not set in this worker")
         if self.away_since is None:
-            self._is_away(error)
+            self._mark_unavailable(error)
         return [error] * len(messages)
 
-    def _is_away(self, error: BaseException) -> None:
+    def _mark_unavailable(self, error: BaseException) -> None:
         logger.warning("action=link_away error=%s: messages wait, and other jobs continue", error)
         self.away_since = self.away_since or clock.monotonic()
         self._changed()
@@ -54,7 +54,7 @@ def current() -> Link:
 
 
 @contextmanager
-def in_use(link: Link) -> Iterator[None]:
+def use_link(link: Link) -> Iterator[None]:
     """Make a link the current one, and close it afterwards."""
     global _link
     before, _link = _link, link
@@ -65,10 +65,10 @@ def in_use(link: Link) -> Iterator[None]:
         link.close()
 
 
-def _forget() -> None:
+def _forget_link_after_fork() -> None:
     """A forked child inherits the link but not the link's thread, and would wait for that thread in vain."""
     global _link
     _link = None
 
 
-system.at_fork(after_in_child=_forget)
+system.at_fork(after_in_child=_forget_link_after_fork)

@@ -12,7 +12,7 @@ from django_backwave.core.bridge import PROPERTIES
 from django_backwave.store import tally
 
 
-class Copy(NamedTuple):
+class Duplicate(NamedTuple):
     """A skipped message: its id, the id of the original's ``Received`` row, and its own digest."""
 
     id: str
@@ -20,11 +20,11 @@ class Copy(NamedTuple):
     digest: int
 
 
-def record(queue: str, copies: Sequence[Copy], *, using: str) -> None:
+def record(queue: str, copies: Sequence[Duplicate], *, using: str) -> None:
     """Compare duplicates with their originals, count them, and log each."""
-    first = _digests({each.row for each in copies}, using)
+    first = _digests_of_originals({each.row for each in copies}, using)
     differs = [first.get(each.row, each.digest) != each.digest for each in copies]
-    tally.add_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
+    tally.count_broker_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
     for copy, is_different in zip(copies, differs, strict=True):
         if is_different:
             logger.warning(
@@ -38,10 +38,10 @@ def record(queue: str, copies: Sequence[Copy], *, using: str) -> None:
             logger.info("action=copy_left_out queue=%s message=%s", queue, copy.id)
 
 
-def _digests(rows: Collection[UUID], using: str) -> dict[UUID, int]:
+def _digests_of_originals(rows: Collection[UUID], using: str) -> dict[UUID, int]:
     """Return the digests of the original messages, whether those were applied or are still in their jobs."""
     found = inbox.digests(rows, using=using)
-    for row, job in inbox.jobs_of({*rows} - found.keys(), using=using).items():
+    for row, job in inbox.handed_over_jobs({*rows} - found.keys(), using=using).items():
         with suppress(LookupError, TypeError, ValueError, AttributeError):  # the job was edited by hand
             apart = (job.headers or {}).get(PROPERTIES, {})
             found[row] = Message.from_stored(job.payload["args"][0], apart).digest()

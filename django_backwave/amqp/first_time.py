@@ -5,9 +5,9 @@ from uuid import UUID
 from django.db import connections
 
 from django_backwave.client import placement
-from django_backwave.client.name_checks import checked_word
-from django_backwave.client.options import database_alias
-from django_backwave.client.payload import shown
+from django_backwave.client.name_checks import check_short_string
+from django_backwave.client.options import check_database_alias
+from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_id
 from django_backwave.exceptions import InvalidMessage, NotAtomic
@@ -38,9 +38,9 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
     """
     from django_backwave.amqp.store import inbox  # this module may load before the models
 
-    checked_word(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
+    check_short_string(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
     id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
-    using = database_alias(using, "using of first_time()") or placement.for_write()
+    using = check_database_alias(using, "using of first_time()") or placement.database_for_write()
     if not caller_has_transaction(connections[using]):
         raise NotAtomic(
             f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "
@@ -53,4 +53,4 @@ def id_as_text(value: object, what: str) -> str:
     """Return a message's id as a string. An empty id is refused: it would make all messages duplicates."""
     if isinstance(value, str | int | UUID) and not isinstance(value, bool) and str(value).strip():
         return str(value)
-    raise InvalidMessage(f"{what} must be a string, a whole number or a UUID, got {shown(value)}.")
+    raise InvalidMessage(f"{what} must be a string, a whole number or a UUID, got {short_repr(value)}.")

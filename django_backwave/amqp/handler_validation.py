@@ -11,7 +11,7 @@ from typing import Any
 from asgiref.sync import AsyncToSync
 
 from django_backwave.client import registry
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob, InvalidOutput
 
 _REMEDY = (
@@ -19,42 +19,42 @@ _REMEDY = (
     "queries in the transaction; for slow work, let it enqueue a job."
 )
 
-_LAZY = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+_LAZY_FUNCTION_TESTS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
-_NOT_RUN = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
+_LAZY_RESULT_TYPES = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
 
 #: A decorator that uses such a name may run the coroutine itself, as with asyncio.run or async_to_sync.
-_RUNNER = re.compile("run|sync", re.IGNORECASE)
+_COROUTINE_RUNNER_NAME = re.compile("run|sync", re.IGNORECASE)
 
 #: The most layers of decorators that are unwrapped. A mock would have infinitely many.
-_DEEPEST = 50
+_MAX_DECORATOR_DEPTH = 50
 
 
-def check(function: Any, what: str) -> None:
+def check_plain_function(function: Any, what: str) -> None:
     """Raise InvalidJob unless the function takes one argument, and wraps no coroutine or generator."""
     try:
         with suppress(ValueError):  # the function has no signature, as with async_to_sync
             registry.signature_of(function).bind(None)
     except TypeError:
         raise InvalidJob(
-            f"{what} must be a plain function that takes the message, got {shown(function)}."
+            f"{what} must be a plain function that takes the message, got {short_repr(function)}."
         ) from None
-    for layer in _layers(function):
+    for layer in _unwrap_decorators(function):
         if isinstance(layer, AsyncToSync):
             return
-        if any(is_lazy(layer) for is_lazy in _LAZY):
+        if any(is_lazy(layer) for is_lazy in _LAZY_FUNCTION_TESTS):
             raise InvalidJob(
-                f"{what} must be a plain function, but {path(layer)} is a coroutine function or a generator, "
+                f"{what} must be a plain function, but {dotted_path(layer)} is a coroutine function or a generator, "
                 f"so its body would never run. {_REMEDY}"
             )
-        if _runs_coroutines(layer):
+        if _may_run_coroutines(layer):
             return
 
 
-def _layers(function: Any) -> Iterator[Any]:
-    for _ in range(_DEEPEST):
+def _unwrap_decorators(function: Any) -> Iterator[Any]:
+    for _ in range(_MAX_DECORATOR_DEPTH):
         yield function
-        held = list(filter(callable, _held_by(function)))
+        held = list(filter(callable, _closure_values(function)))
         if isinstance(function, partial):
             function = function.func
         elif hasattr(function, "__wrapped__"):
@@ -67,34 +67,36 @@ def _layers(function: Any) -> Iterator[Any]:
             return
 
 
-def _runs_coroutines(layer: Any) -> bool:
+def _may_run_coroutines(layer: Any) -> bool:
     """Guess whether a decorator runs coroutines. ``reject_lazy_result`` catches a wrong guess later."""
     names = layer.__code__.co_names if inspect.isfunction(layer) else ()
-    return any(map(_RUNNER.search, names)) or any(isinstance(each, AsyncToSync) for each in _held_by(layer))
+    return any(map(_COROUTINE_RUNNER_NAME.search, names)) or any(
+        isinstance(each, AsyncToSync) for each in _closure_values(layer)
+    )
 
 
-def _held_by(function: Any) -> Iterator[Any]:
+def _closure_values(function: Any) -> Iterator[Any]:
     for cell in (function.__closure__ or ()) if inspect.isfunction(function) else ():
         with suppress(ValueError):  # the variable has no value yet
             yield cell.cell_contents
 
 
-def require_done(returned: Any, handler: Any) -> None:
+def reject_lazy_result(returned: Any, handler: Any) -> None:
     """Raise InvalidOutput if a handler has returned a coroutine or a generator, even inside a container."""
     if returned is None:
         return
     parts = returned.values() if isinstance(returned, dict) else returned
     found = parts if isinstance(returned, dict | list | tuple | set) else [returned]
-    if lazy := [each for each in found if isinstance(each, _NOT_RUN)]:
+    if lazy := [each for each in found if isinstance(each, _LAZY_RESULT_TYPES)]:
         for each in filter(inspect.iscoroutine, lazy):
             each.close()  # otherwise Python would also warn that it was never awaited
         raise InvalidOutput(
-            f"{path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, so the message was "
+            f"{dotted_path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, so the message was "
             f"not applied. {_REMEDY}"
         )
 
 
-def path(function: Any) -> str:
+def dotted_path(function: Any) -> str:
     """Return a function's dotted path, as far as it has one."""
     function = function.awaitable if isinstance(function, AsyncToSync) else function
     return f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', function)}"

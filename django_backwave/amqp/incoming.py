@@ -17,8 +17,8 @@ from django_backwave.core.jsontext import decode_json
 from django_backwave.logs import warn_once
 
 #: The fields stored in a job's argument. Workers of 0.2.0 refuse any others there, so those go in a header.
-_IN_ARGUMENT = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
-_APART = ("content_encoding", "reply_to", "app_id", "timestamp")
+_ARGUMENT_FIELDS = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
+_HEADER_FIELDS = ("content_encoding", "reply_to", "app_id", "timestamp")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,12 +42,12 @@ class Message:
     def body(self) -> Any:
         """The JSON value, or the text if ``content_type`` names something else. Raises ValueError."""
         if not is_json(self.content_type):
-            return content.text(self.unpacked, self._declared.charset)
+            return content.decode_text(self.unpacked, self._declared.charset)
         try:
-            return decode_json(content.text(self.unpacked, self._declared.charset))
+            return decode_json(content.decode_text(self.unpacked, self._declared.charset))
         except ValueError:
             with suppress(ValueError):  # if the raw bytes parse as JSON, the declared encoding is wrong
-                value = decode_json(content.text(self.raw, "utf-8"))
+                value = decode_json(content.decode_text(self.raw, "utf-8"))
                 line = "action=mislabelled content_type=%s content_encoding=%s: the body is plain UTF-8 JSON"
                 warn_once(logger, line, self.content_type, self.content_encoding)
                 return value
@@ -63,16 +63,16 @@ class Message:
                 "charsets are read: decode message.raw yourself."
             )
         for name in reversed(declared.packed):
-            data = content.unpacked(data, name)
+            data = content.decompress(data, name)
         return data
 
     @cached_property
     def _declared(self) -> content.Declared:
         kombu = str(self.headers.get("compression"))  # such as application/x-gzip
         packed = kombu.partition("/")[2] if kombu.startswith("application/") else ""
-        declared = content.declared(self.content_type, self.content_encoding)
+        declared = content.parse_content_properties(self.content_type, self.content_encoding)
         if packed and not declared.packed:  # a sender may declare the compression in both places
-            return content.declared(self.content_type, f"{self.content_encoding},{packed}")
+            return content.parse_content_properties(self.content_type, f"{self.content_encoding},{packed}")
         return declared
 
     def digest(self) -> int:
@@ -87,7 +87,7 @@ class Message:
 
     def stored(self) -> dict[str, Any]:
         """Return the message as a job's argument. A body that is not text is encoded as base64."""
-        values = {name: getattr(self, name) for name in _IN_ARGUMENT}
+        values = {name: getattr(self, name) for name in _ARGUMENT_FIELDS}
         with suppress(UnicodeDecodeError):
             if b"\0" not in self.raw:
                 return values | {"text": self.raw.decode()}
@@ -95,18 +95,22 @@ class Message:
 
     def stored_apart(self) -> dict[str, str]:
         """Return the non-empty properties that ``stored`` leaves out."""
-        return {name: as_json(value) for name in _APART if (value := getattr(self, name))}
+        return {name: as_json(value) for name in _HEADER_FIELDS if (value := getattr(self, name))}
 
     @classmethod
     def from_stored(cls, stored: Mapping[str, Any], apart: Mapping[str, Any]) -> Self:
         """Rebuild a message from the results of ``stored`` and ``stored_apart``."""
-        values = {name: each for name, each in {**stored, **apart}.items() if name in _IN_ARGUMENT + _APART}
+        values = {
+            name: each
+            for name, each in {**stored, **apart}.items()
+            if name in _ARGUMENT_FIELDS + _HEADER_FIELDS
+        }
         if "timestamp" in values:
             values["timestamp"] = datetime.fromisoformat(values["timestamp"])
         return cls(raw=stored["text"].encode() if "text" in stored else b64decode(stored["base64"]), **values)
 
 
-def as_instant(timestamp: int | None) -> datetime | None:
+def parse_amqp_timestamp(timestamp: int | None) -> datetime | None:
     """Convert AMQP's timestamp. It should be in seconds, but senders also use smaller units."""
     if not timestamp:
         return None

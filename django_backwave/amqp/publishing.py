@@ -7,26 +7,26 @@ from uuid import UUID
 from django_backwave import conf
 from django_backwave.amqp import outgoing_validation, sequences
 from django_backwave.amqp.outgoing_validation import Properties
-from django_backwave.amqp.sending import send, traced
+from django_backwave.amqp.sending import send, with_trace_headers
 from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.ids import new_id
 from django_backwave.client import builtin_jobs, hooks, placement
-from django_backwave.client.name_checks import checked_word
-from django_backwave.client.options import database_alias
-from django_backwave.client.payload import shown
-from django_backwave.client.receipts import Enqueuing, in_thread
+from django_backwave.client.name_checks import check_short_string
+from django_backwave.client.options import check_database_alias
+from django_backwave.client.payload import short_repr
+from django_backwave.client.receipts import EnqueueTracker, enqueue_in_thread
 from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 
 #: The messages of one job are all in flight together.
-PER_JOB = 1_000
+MAX_MESSAGES_PER_JOB = 1_000
 
 #: The bytes that a job's payload needs in addition to its messages.
-_FRAME = 25
+_PAYLOAD_OVERHEAD_BYTES = 25
 
 #: The bytes that are reserved for each message's id.
-_ID = 41
+_MESSAGE_ID_BYTES = 41
 
 
 def publish(
@@ -71,20 +71,26 @@ def publish(
         >>> message.routing_key, message.body
         ('order.paid', {'order': 7})
     """
-    with Enqueuing() as enqueuing:
-        using, id, shared = _database(using), new_id(), outgoing_validation.properties(properties)
+    with EnqueueTracker() as enqueuing:
+        using, id, shared = (
+            _choose_database(using),
+            new_id(),
+            outgoing_validation.validate_properties(properties),
+        )
         if sequence is not None:
-            checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
-        message = outgoing_validation.checked(str(id), exchange, routing_key, body, shared)
-        _size(message, conf.size("MAX_PAYLOAD"))
+            check_short_string(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
+        message = outgoing_validation.validate_message(str(id), exchange, routing_key, body, shared)
+        _check_size(message, conf.size_in_bytes("MAX_PAYLOAD"))
         job_headers = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
             job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=job_headers)
             builtin_jobs.insert([job], enqueuing, using=using)
             enqueuing.receipt(id)
         else:  # one flush sends the messages of many traces, so each message stores its own trace
-            stored = traced(message, decode_json(job_headers or "{}")).stored()
-            outgoing.append(sequence, stored, sequences.flush_of(sequence, headers=job_headers), using=using)
+            stored = with_trace_headers(message, decode_json(job_headers or "{}")).stored()
+            outgoing.append(
+                sequence, stored, sequences.new_flush_job(sequence, headers=job_headers), using=using
+            )
     return message.id
 
 
@@ -98,7 +104,9 @@ async def apublish(
     **properties: Unpack[Properties],
 ) -> str:
     """The async version of ``publish``."""
-    return await in_thread(publish, exchange, routing_key, body, sequence=sequence, using=using, **properties)
+    return await enqueue_in_thread(
+        publish, exchange, routing_key, body, sequence=sequence, using=using, **properties
+    )
 
 
 def publish_many(
@@ -118,9 +126,9 @@ def publish_many(
         >>> [message.body for message in run_jobs()[0].messages]
         [{'order': 7}, {'order': 8}]
     """
-    with Enqueuing() as enqueuing:
-        using, shared = _database(using), outgoing_validation.properties(properties)
-        parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
+    with EnqueueTracker() as enqueuing:
+        using, shared = _choose_database(using), outgoing_validation.validate_properties(properties)
+        parts = [_assign_message_ids(part, new_id()) for part in _split_into_jobs(messages, shared)]
         if parts:
             job_headers = hooks.headers_for(send, len(parts))
             jobs = [builtin_jobs.new_job(send, part, id=id, headers=job_headers) for id, part in parts]
@@ -129,48 +137,50 @@ def publish_many(
     return [message["id"] for _, part in parts for message in part]
 
 
-def _database(using: str | None) -> str:
-    return database_alias(using, "using of a message") or placement.for_write()
+def _choose_database(using: str | None) -> str:
+    return check_database_alias(using, "using of a message") or placement.database_for_write()
 
 
-def _parts(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:
+def _split_into_jobs(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:
     """Validate the messages, and yield them in groups that each fit into one job."""
     part: list[Outbound] = []
-    most, size = conf.size("MAX_PAYLOAD"), _FRAME
+    most, size = conf.size_in_bytes("MAX_PAYLOAD"), _PAYLOAD_OVERHEAD_BYTES
     for number, given in enumerate(messages):
         try:
-            message = _checked(given, shared)
-            needed = _size(message, most)
+            message = _validate_tuple(given, shared)
+            needed = _check_size(message, most)
         except InvalidMessage as error:
             error.add_note(f"It is number {number} of the messages, counted from 0.")
             raise
-        if part and (len(part) == PER_JOB or size + needed > most):
+        if part and (len(part) == MAX_MESSAGES_PER_JOB or size + needed > most):
             yield part
-            part, size = [], _FRAME
+            part, size = [], _PAYLOAD_OVERHEAD_BYTES
         part.append(message)
         size += needed
     if part:
         yield part
 
 
-def _checked(given: Any, shared: dict[str, Any]) -> Outbound:
+def _validate_tuple(given: Any, shared: dict[str, Any]) -> Outbound:
     match given:
         case (exchange, routing_key, body):
-            return outgoing_validation.checked("", exchange, routing_key, body, shared)
-    raise InvalidMessage(f"publish_many takes tuples of exchange, routing key and body, got {shown(given)}.")
+            return outgoing_validation.validate_message("", exchange, routing_key, body, shared)
+    raise InvalidMessage(
+        f"publish_many takes tuples of exchange, routing key and body, got {short_repr(given)}."
+    )
 
 
-def _numbered(part: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, Any]]]:
+def _assign_message_ids(part: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, Any]]]:
     text = str(id)
     return id, [message.stored() | {"id": f"{text}:{number}"} for number, message in enumerate(part)]
 
 
-def _size(message: Outbound, most: int) -> int:
+def _check_size(message: Outbound, most: int) -> int:
     """Return the bytes that a message takes in a job's payload. Raises InvalidMessage if it is too large."""
-    size = len(encode_json(message.stored()).encode()) - len(message.id) + _ID
-    if size + _FRAME > most:
+    size = len(encode_json(message.stored()).encode()) - len(message.id) + _MESSAGE_ID_BYTES
+    if size + _PAYLOAD_OVERHEAD_BYTES > most:
         raise InvalidMessage(
-            f"The message for {shown(message.routing_key)} takes {size + _FRAME:,} bytes, more than "
+            f"The message for {short_repr(message.routing_key)} takes {size + _PAYLOAD_OVERHEAD_BYTES:,} bytes, more than "
             f"{most:,}. Store the data elsewhere and send its key, or raise BACKWAVE['MAX_PAYLOAD']."
         )
     return size

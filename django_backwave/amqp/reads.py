@@ -8,30 +8,30 @@ from uuid import UUID
 
 from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.core.bridge import DELIVER, FLUSH, MESSAGES, PUBLISH, RECEIVE, SEQUENCE
-from django_backwave.core.outcome import short_class
+from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Outgoing, Worker
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.reasons import Reason
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
-from django_backwave.store.reads.queues import MOST, count
+from django_backwave.store.reads.queues import MAX_COUNT, count_up_to
 
-MOST_READ = 1_000
+MAX_ROWS_PER_READ = 1_000
 
 #: The most reads in one search for sequences without a flush.
-LOOKS = 10
+MAX_READS_PER_SEARCH = 10
 
 #: The most stuck sequences that are listed.
-MOST_STUCK = 20
+MAX_LISTED_STUCK = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Unsent:
+class OldestUnsent:
     """The message or delivery that has waited longest, and the job that is to send it."""
 
     age: float
@@ -39,7 +39,7 @@ class Unsent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stuck:
+class StuckSequence:
     """A sequence whose first message failed at its last try."""
 
     sequence: str
@@ -57,27 +57,29 @@ class MessagesStatus:
     in_sequences: int
     oldest_age: float | None
     link_away_for: float | None
-    stuck: list[Stuck]
+    stuck: list[StuckSequence]
     dead_lettered: dict[str, dict[str, int]]
     copies: dict[str, dict[str, int]]
 
 
 def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: str) -> MessagesStatus:
     """Return the status of messages. Dead letters are counted only if ``any_dead`` is true."""
-    unsent = oldest(at, using=using)
+    unsent = oldest_unsent(at, using=using)
     rows = Outgoing.objects.using(using).order_by("pk")
-    stuck = [_stuck(row, at) for row in _first_rows(using) if row.refusal] if unsent else []
+    stuck = (
+        [_to_stuck_sequence(row, at) for row in _oldest_outgoing_rows(using) if row.refusal] if unsent else []
+    )
     return MessagesStatus(
-        in_sequences=count(rows, MOST).value if unsent else 0,
+        in_sequences=count_up_to(rows, MAX_COUNT).value if unsent else 0,
         oldest_age=unsent.age if unsent else None,
-        link_away_for=away_for(workers, at),
-        stuck=stuck[:MOST_STUCK],
-        dead_lettered=_dead_lettered(using) if any_dead else {},
-        copies=tally.copies(using=using),
+        link_away_for=broker_outage_seconds(workers, at),
+        stuck=stuck[:MAX_LISTED_STUCK],
+        dead_lettered=_count_dead_letters(using) if any_dead else {},
+        copies=tally.duplicate_message_counts(using=using),
     )
 
 
-def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | None:
+def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> OldestUnsent | None:
     """Return the oldest ready job with this name, which must be that of a built-in job.
 
     This reads both ends of the queue, because a job that was postponed is due last.
@@ -85,79 +87,87 @@ def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | N
     found = []
     ready = ready_jobs(using).filter(queue=queue, priority=0)
     for descending in (False, True):
-        jobs = ready.order_by(by_instant("due_at", descending=descending))
-        rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
-        found += [Unsent(age=_age(since, at), job_id=pk) for pk, job_name, since in rows if job_name == name]
-        if len(rows) < MOST_READ:
+        jobs = ready.order_by(timestamp_order("due_at", descending=descending))
+        rows = jobs.values_list("pk", "name", "enqueued_at")[:MAX_ROWS_PER_READ]
+        found += [
+            OldestUnsent(age=_age_in_seconds(since, at), job_id=pk)
+            for pk, job_name, since in rows
+            if job_name == name
+        ]
+        if len(rows) < MAX_ROWS_PER_READ:
             break
     return max(found, key=lambda each: each.age, default=None)
 
 
-def oldest(at: datetime, *, using: str) -> Unsent | None:
+def oldest_unsent(at: datetime, *, using: str) -> OldestUnsent | None:
     """Return the oldest unsent message."""
     found = oldest_job(MESSAGES, PUBLISH, at, using=using)
-    for row in _first_rows(using, 1):
-        if _age(row.created_at, at) > (found.age if found else -1):
-            flush = generations.unfinished(MESSAGES, SEQUENCE + row.sequence, using=using)
-            return Unsent(age=_age(row.created_at, at), job_id=flush.pk if flush else None)
+    for row in _oldest_outgoing_rows(using, 1):
+        if _age_in_seconds(row.created_at, at) > (found.age if found else -1):
+            flush = generations.newest_unfinished(MESSAGES, SEQUENCE + row.sequence, using=using)
+            return OldestUnsent(age=_age_in_seconds(row.created_at, at), job_id=flush.pk if flush else None)
     return found
 
 
-def away_for(workers: Sequence[Worker], at: datetime) -> float | None:
+def broker_outage_seconds(workers: Sequence[Worker], at: datetime) -> float | None:
     """Return for how many seconds no worker of the queue ``messages`` has reached RabbitMQ, or None."""
     since = [each.link_away_since for each in workers if each.serves(MESSAGES) and PUBLISH in each.names]
-    return min(_age(each, at) for each in since) if since and all(since) else None
+    return min(_age_in_seconds(each, at) for each in since) if since and all(since) else None
 
 
 def why_unsent(job: Job, able: Sequence[Worker], at: datetime, *, using: str) -> Iterator[Reason]:
     """Yield what keeps a job of the queue ``messages`` from sending."""
-    if (seconds := away_for(able, at)) is not None:
-        yield reason("link-away", seconds=seconds)
+    if (seconds := broker_outage_seconds(able, at)) is not None:
+        yield build_reason("link-away", seconds=seconds)
     if job.name == FLUSH:
-        row = outgoing.first((job.key or "").removeprefix(SEQUENCE), using=using)
+        row = outgoing.first_message((job.key or "").removeprefix(SEQUENCE), using=using)
         if row is not None and row.refusal:
-            yield stuck_reason(_stuck(row, at))
+            yield stuck_reason(_to_stuck_sequence(row, at))
 
 
-def _stuck(row: Outgoing, at: datetime) -> Stuck:
-    return Stuck(sequence=row.sequence, age=_age(row.created_at, at), error=row.error)
+def _to_stuck_sequence(row: Outgoing, at: datetime) -> StuckSequence:
+    return StuckSequence(sequence=row.sequence, age=_age_in_seconds(row.created_at, at), error=row.error)
 
 
-def stuck_reason(stuck: Stuck) -> Reason:
+def stuck_reason(stuck: StuckSequence) -> Reason:
     """Return the ``Reason`` that explains a stuck sequence."""
-    return reason("sequence-stuck", sequence=stuck.sequence, error=stuck.error, seconds=stuck.age)
+    return build_reason("sequence-stuck", sequence=stuck.sequence, error=stuck.error, seconds=stuck.age)
 
 
 def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[str], str]:
     """Return old sequences that no unfinished job will send, and the ``after`` of the next search."""
     found: list[str] = []
-    for _ in range(LOOKS):
+    for _ in range(MAX_READS_PER_SEARCH):
         rows = Outgoing.objects.using(using).filter(sequence__gt=after).order_by("sequence", "pk")
-        seen = list(rows.only("sequence").readable().values_list("sequence", "created_at")[:MOST_READ])
+        seen = list(
+            rows.only("sequence").readable().values_list("sequence", "created_at")[:MAX_ROWS_PER_READ]
+        )
         if seen:
             at = clock.read(using)
-            keys = {SEQUENCE + sequence for sequence, since in seen if _age(since, at) > older_than}
+            keys = {
+                SEQUENCE + sequence for sequence, since in seen if _age_in_seconds(since, at) > older_than
+            }
             jobs = Job.objects.using(using).filter(queue=MESSAGES, key__in=keys, state__in=UNFINISHED)
             found += (key.removeprefix(SEQUENCE) for key in keys - set(jobs.values_list("key", flat=True)))
-        if len(seen) < MOST_READ:
+        if len(seen) < MAX_ROWS_PER_READ:
             return found, ""
         after = seen[-1][0]
     return found, after
 
 
-def _first_rows(using: str, most: int = MOST_READ) -> Sequence[Outgoing]:
+def _oldest_outgoing_rows(using: str, most: int = MAX_ROWS_PER_READ) -> Sequence[Outgoing]:
     return list(Outgoing.objects.using(using).order_by("pk").defer("message")[:most])
 
 
-def _dead_lettered(using: str) -> dict[str, dict[str, int]]:
+def _count_dead_letters(using: str) -> dict[str, dict[str, int]]:
     """Count the built-in message and delivery jobs among the newest dead letters, by name and error."""
     dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
     found: dict[str, Counter[str]] = {}
-    for name, path in dead.values_list("name", last_error_path())[:MOST_READ]:
+    for name, path in dead.values_list("name", last_error_path())[:MAX_ROWS_PER_READ]:
         if name.startswith((PUBLISH, RECEIVE, DELIVER)):
-            found.setdefault(name, Counter())[short_class(path or "")] += 1
+            found.setdefault(name, Counter())[short_class_name(path or "")] += 1
     return {name: dict(errors.most_common()) for name, errors in sorted(found.items())}
 
 
-def _age(since: datetime | None, at: datetime) -> float:
+def _age_in_seconds(since: datetime | None, at: datetime) -> float:
     return 0.0 if since is None else max(0.0, seconds_between(since, at))

@@ -11,29 +11,36 @@ from django_backwave import conf
 from django_backwave.amqp import duplicates, handler_validation
 from django_backwave.amqp.first_time import id_as_text
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.outgoing_validation import SHORT
+from django_backwave.amqp.outgoing_validation import MAX_SHORT_STRING_BYTES
 from django_backwave.amqp.store import inbox
 from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, options
-from django_backwave.client.builtin_jobs import builtin, new_job
+from django_backwave.client.builtin_jobs import builtin_job, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.name_checks import checked_word
-from django_backwave.client.payload import shown
-from django_backwave.core.bridge import BROKER_QUEUE_LENGTH, INBOX, PROPERTIES, RECEIVE, received_id, trace_in
+from django_backwave.client.name_checks import check_short_string
+from django_backwave.client.payload import short_repr
+from django_backwave.core.bridge import (
+    BROKER_QUEUE_LENGTH,
+    INBOX,
+    PROPERTIES,
+    RECEIVE,
+    received_id,
+    trace_headers_in,
+)
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent, OnConflict, Window
-from django_backwave.core.outcome import ErrorInfo, short_class
+from django_backwave.core.outcome import ErrorInfo, short_class_name
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
 
 #: The header of a job whose handler has given up in the consumer: the job's id, a reason and a traceback.
-_GAVE_UP = "backwave-gave-up"
+_GAVE_UP_HEADER = "backwave-gave-up"
 
 type Handler = Callable[[Message], object]
-type IdOf = Callable[[Message], str | int | UUID | None]
+type MessageIdFunction = Callable[[Message], str | int | UUID | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +49,7 @@ class Receiver:
 
     queue: str
     handler: Handler
-    message_id: IdOf | None
+    message_id: MessageIdFunction | None
     using: str | None
     task: BackWaveTask
 
@@ -53,7 +60,7 @@ class Receiver:
 
     def id_of(self, message: Message) -> str:
         """Return the id by which duplicates are detected. Raises MissingMessageId."""
-        id = self.message_id(_fresh(message)) if self.message_id else message.id
+        id = self.message_id(_copy_message(message)) if self.message_id else message.id
         if id is None or not str(id).strip():
             raise MissingMessageId(
                 "no message id, so copies can't be recognised. Give @on_message(message_id=…) a function "
@@ -67,9 +74,11 @@ class Receiver:
 
     def handle(self, message: Message, id: str) -> None:
         """Call the handler. Raises InvalidOutput if it returns a coroutine or a generator."""
-        handler_validation.require_done(self.handler(replace(_fresh(message), id=id)), self.handler)
+        handler_validation.reject_lazy_result(
+            self.handler(replace(_copy_message(message), id=id)), self.handler
+        )
 
-    def job_of(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
+    def build_job(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
         """Return the job that takes over a message. The job's key prevents duplicates.
 
         With ``gave_up``, the job's first attempt raises that GiveUp again without calling the handler. So a
@@ -78,22 +87,25 @@ class Receiver:
         window = conf.seconds_or_none("KEEP_RECEIVED") or Window.FOREVER
         names = frozenset([self.task.job_name])
         intent = Intent(self.received_id(id).hex, OnConflict.NEW_GENERATION, window, names) if id else None
-        job_id, headers = new_id(), decode_json(hooks.headers_for(self.task) or "{}") | headers_of(message)
+        job_id, headers = (
+            new_id(),
+            decode_json(hooks.headers_for(self.task) or "{}") | job_headers_for(message),
+        )
         if gave_up is not None:
-            kind = short_class(gave_up.class_path)
+            kind = short_class_name(gave_up.class_path)
             reason = gave_up.message if kind == GiveUp.__name__ else f"{kind}: {gave_up.message}"
-            headers[_GAVE_UP] = [str(job_id), reason, gave_up.traceback]
+            headers[_GAVE_UP_HEADER] = [str(job_id), reason, gave_up.traceback]
         text = encode_json(headers) if headers else None
         return new_job(self.task, message.stored(), id=job_id, intent=intent, headers=text)
 
 
-def headers_of(message: Message) -> dict[str, Any]:
+def job_headers_for(message: Message) -> dict[str, Any]:
     """Return the headers for a message's job. The sender's are left out, because hooks trust job headers."""
     apart = message.stored_apart()
-    return {**trace_in(message.headers), **({PROPERTIES: apart} if apart else {})}
+    return {**trace_headers_in(message.headers), **({PROPERTIES: apart} if apart else {})}
 
 
-def _fresh(message: Message) -> Message:
+def _copy_message(message: Message) -> Message:
     """Return a copy: a handler may change what it gets, and be called again after a rollback."""
     return replace(message, headers=deepcopy(message.headers) if message.headers else {})
 
@@ -110,7 +122,7 @@ def on_message[Function: Handler](
     queue: str,
     *,
     using: str | None = None,
-    message_id: IdOf | None = None,
+    message_id: MessageIdFunction | None = None,
     max_attempts: int = 10,
     backoff: Backoff = Backoff(),  # noqa: B008 - it is frozen
     timeout: float | timedelta | None = None,
@@ -139,26 +151,30 @@ def on_message[Function: Handler](
         [7]
     """
     remedy = 'Write @on_message("payments").'
-    checked_word(queue, "The broker queue of @on_message", BROKER_QUEUE_LENGTH, remedy)
+    check_short_string(queue, "The broker queue of @on_message", BROKER_QUEUE_LENGTH, remedy)
     where = f"@on_message({queue!r})"
-    if queue != queue.strip() or len(queue.encode()) > SHORT:
-        raise InvalidJob(f"{where} needs a name without outer spaces, of at most {SHORT} bytes.")
+    if queue != queue.strip() or len(queue.encode()) > MAX_SHORT_STRING_BYTES:
+        raise InvalidJob(
+            f"{where} needs a name without outer spaces, of at most {MAX_SHORT_STRING_BYTES} bytes."
+        )
     if not isinstance(backoff, Backoff):
-        raise InvalidJob(f"backoff of {where} must be a Backoff, got {shown(backoff)}.")
-    given = options.checked({"max_attempts": max_attempts, "backoff": backoff, "timeout": timeout}, where)
-    options.database_alias(using, f"using of {where}")
+        raise InvalidJob(f"backoff of {where} must be a Backoff, got {short_repr(backoff)}.")
+    given = options.check_options(
+        {"max_attempts": max_attempts, "backoff": backoff, "timeout": timeout}, where
+    )
+    options.check_database_alias(using, f"using of {where}")
     if message_id is not None:
-        handler_validation.check(message_id, f"message_id of {where}")
+        handler_validation.check_plain_function(message_id, f"message_id of {where}")
 
     def define(handler: Function) -> Function:
-        handler_validation.check(handler, f"The handler of {where}")
+        handler_validation.check_plain_function(handler, f"The handler of {where}")
         known = _receivers.get(queue)
-        if known and handler_validation.path(known.handler) != handler_validation.path(handler):
+        if known and handler_validation.dotted_path(known.handler) != handler_validation.dotted_path(handler):
             raise DuplicateJobName(
-                f"The broker queue {queue!r} has two handlers, {handler_validation.path(known.handler)} and "
-                f"{handler_validation.path(handler)}. Keep one, and let it call both functions."
+                f"The broker queue {queue!r} has two handlers, {handler_validation.dotted_path(known.handler)} and "
+                f"{handler_validation.dotted_path(handler)}. Keep one, and let it call both functions."
             )
-        task = builtin(RECEIVE + queue, INBOX, atomic=True, **given)(_receiving(queue))
+        task = builtin_job(RECEIVE + queue, INBOX, atomic=True, **given)(_make_receive_job(queue))
         _receivers[queue] = Receiver(
             queue=queue, handler=handler, message_id=message_id, using=using, task=task
         )
@@ -167,16 +183,16 @@ def on_message[Function: Handler](
     return define
 
 
-def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
+def _make_receive_job(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
     def receive(context: JobContext, stored: dict[str, Any]) -> str:
-        _repeat_give_up(context)
+        _raise_if_consumer_gave_up(context)
         receiver = _receivers[queue]
         message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
         del stored  # error trackers send this frame's variables; unlike this dict, a Message hides its body
         id = receiver.id_of(message)
         row, digest = receiver.received_id(id), message.digest()
         if not inbox.remember({row: digest}, using=context.database):
-            duplicates.record(queue, [duplicates.Copy(id, row, digest)], using=context.database)
+            duplicates.record(queue, [duplicates.Duplicate(id, row, digest)], using=context.database)
             return "a copy"
         receiver.handle(message, id)
         return "applied"
@@ -185,9 +201,9 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
     return receive
 
 
-def _repeat_give_up(context: JobContext) -> None:
+def _raise_if_consumer_gave_up(context: JobContext) -> None:
     """Repeat the consumer's GiveUp. Not after a requeue or in a copy of the job: those call the handler."""
-    match context.headers.get(_GAVE_UP):
+    match context.headers.get(_GAVE_UP_HEADER):
         case [job_id, reason, traceback] if job_id == str(context.job_id):
             if not any(each.outcome == AttemptOutcome.FAILED.value for each in context._earlier()):
                 error = GiveUp(reason)

@@ -4,33 +4,35 @@ from collections.abc import Mapping
 from typing import Any
 
 from django_backwave.amqp import current_link
-from django_backwave.client.builtin_jobs import builtin, new_job
+from django_backwave.client.builtin_jobs import builtin_job, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_after, trace_in
+from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_seconds, trace_headers_in
 from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import BrokerUnavailable, Snooze
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.enqueue import enqueue
 
-CONFIRM_WITHIN = 30.0
+CONFIRM_TIMEOUT_SECONDS = 30.0
 
 #: The longest wait between two tries while RabbitMQ accepts no messages.
-LONGEST_SNOOZE = 300.0
+MAX_SNOOZE_SECONDS = 300.0
 
 
-def traced(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
+def with_trace_headers(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
     """Return a message with the trace headers of its job, unless the caller has already set a trace."""
-    if not of_job or not (trace := trace_in(of_job)) or trace_in(message.headers or {}):
+    if not of_job or not (trace := trace_headers_in(of_job)) or trace_headers_in(message.headers or {}):
         return message
     return message._replace(headers={**trace, **(message.headers or {})})
 
 
-@builtin(PUBLISH, MESSAGES, max_attempts=20, backoff=Backoff(cap=600))
+@builtin_job(PUBLISH, MESSAGES, max_attempts=20, backoff=Backoff(cap=600))
 def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     """Send messages together. If only some get through, new jobs take the others under the same ids."""
-    outbound = [traced(Outbound(**each), context.headers) for each in messages]
-    answers = current_link.current().send(outbound, within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
+    outbound = [with_trace_headers(Outbound(**each), context.headers) for each in messages]
+    answers = current_link.current().send(
+        outbound, within=CONFIRM_TIMEOUT_SECONDS, waits=context.raise_if_stopped
+    )
     failpoint("publish: confirmed")
     failed = [(message, error) for message, error in zip(messages, answers, strict=True) if error]
     later = [message for message, error in failed if isinstance(error, BrokerUnavailable)]
@@ -38,7 +40,9 @@ def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
         return
     if len(later) == len(messages):
         current_link.logger.warning("action=message_put_off job=%s error=%s", context.job_id, failed[0][1])
-        raise Snooze(snooze_after(context.attempt, longest=LONGEST_SNOOZE, jitter=clock.chance()))
+        raise Snooze(
+            snooze_seconds(context.attempt, longest=MAX_SNOOZE_SECONDS, jitter=clock.random_fraction())
+        )
     if len(messages) == 1:
         raise failed[0][1]
     refused = [[message] for message, error in failed if not isinstance(error, BrokerUnavailable)]

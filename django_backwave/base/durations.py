@@ -6,11 +6,11 @@ from django.utils.translation import gettext as _
 
 from django_backwave.base.timestamps import to_utc
 
-NOTHING = "\N{EN DASH}"
+NO_VALUE = "\N{EN DASH}"
 
 
 #: Longer durations are capped to this value. A row that was edited by hand may hold more, or NaN.
-LONGEST = 1e12
+MAX_SHOWN_SECONDS = 1e12
 
 
 def seconds_between(start: datetime, end: datetime) -> float:
@@ -18,17 +18,21 @@ def seconds_between(start: datetime, end: datetime) -> float:
     return (to_utc(end) - to_utc(start)).total_seconds()
 
 
-def duration(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """Format a duration with its two largest units, such as "2 h 5 min"."""
     if seconds is None:
-        return NOTHING
-    seconds = max(0.0, min(LONGEST, seconds))
+        return NO_VALUE
+    seconds = max(0.0, min(MAX_SHOWN_SECONDS, seconds))
     if seconds < 1:
-        return _("%(count)d ms") % {"count": round(seconds * 1000)} if seconds < 0.9995 else _in_units(1)
-    return _in_units(int(seconds))
+        return (
+            _("%(count)d ms") % {"count": round(seconds * 1000)}
+            if seconds < 0.9995
+            else _format_whole_seconds(1)
+        )
+    return _format_whole_seconds(int(seconds))
 
 
-def _in_units(seconds: int) -> str:
+def _format_whole_seconds(seconds: int) -> str:
     days, rest = divmod(timedelta(seconds=seconds), timedelta(days=1))
     hours, rest_of_hour = divmod(rest.seconds, 3600)
     minutes, last = divmod(rest_of_hour, 60)

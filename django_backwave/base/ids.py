@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from django_backwave import system
 
 
-class IdSource:
+class IdGenerator:
     """Generates UUIDv7 values (RFC 9562, section 5.7) that strictly increase, even within one millisecond.
 
     An id has 48 bits of Unix time in milliseconds, and then 74 random bits. Further ids in the same
@@ -27,9 +27,9 @@ class IdSource:
 
     def next(self) -> uuid.UUID:
         """Return an id greater than all that this generator has returned before."""
-        return self.run(1)[0]
+        return self.next_batch(1)[0]
 
-    def run(self, count: int) -> list[uuid.UUID]:
+    def next_batch(self, count: int) -> list[uuid.UUID]:
         """Return ``count`` consecutive ids in increasing order."""
         millis = time.time_ns() // 1_000_000
         # The top random bit stays clear, so that incrementing doesn't soon overflow into the timestamp.
@@ -37,29 +37,29 @@ class IdSource:
         with self._lock:
             first = fresh if fresh >> 74 > self._last >> 74 else self._last + 1
             self._last = first + count - 1
-        return [_uuid(value) for value in range(first, first + count)]
+        return [_to_uuid7(value) for value in range(first, first + count)]
 
 
-def _uuid(value: int) -> uuid.UUID:
+def _to_uuid7(value: int) -> uuid.UUID:
     """Build a UUID by inserting the version and variant bits into a timestamp with random bits."""
     stamp, rest = value >> 74, value & ((1 << 74) - 1)
     return uuid.UUID(int=stamp << 80 | 7 << 76 | rest >> 62 << 64 | 2 << 62 | rest & (1 << 62) - 1)
 
 
-_source = IdSource()
+_generator = IdGenerator()
 
 
 def new_id() -> uuid.UUID:
     """Return a new job id, greater than any that this process has made."""
-    return _source.next()
+    return _generator.next()
 
 
 def new_ids(count: int) -> list[uuid.UUID]:
     """Return this many new job ids, each greater than the one before."""
-    return _source.run(count)
+    return _generator.next_batch(count)
 
 
-def made_at(id: uuid.UUID) -> datetime:
+def timestamp_of_id(id: uuid.UUID) -> datetime:
     """Return the time in an id from ``new_id``, by the clock of the host that generated it."""
     return _EPOCH + timedelta(milliseconds=id.int >> 80)
 
@@ -68,4 +68,4 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 # A forked child must not repeat its parent's ids.
-system.at_fork(after_in_child=_source.reset)
+system.at_fork(after_in_child=_generator.reset)

@@ -8,11 +8,11 @@ from django.dispatch import Signal
 
 #: Sent with ``job``, a ``GivenUpJob``, after the job's end is written. A runner sends it before that write,
 #: because only the runner has the exception. Unlike ``task_finished`` it needs no query.
-given_up = Signal()
+job_given_up = Signal()
 
 #: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up after a
 #: failure that their handlers have not reported. It is sent inside the transaction, if there is one.
-cut_short = Signal()
+jobs_cut_short = Signal()
 
 #: Sent in a worker's main thread with ``event``: "ready" before its first claim, "alive" each second while it
 #: is healthy, "stopping" with the signal's name as ``reason``, and "stopped".
@@ -23,7 +23,7 @@ reporting_attempt = ContextVar("reporting_attempt", default=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GivenUp:
+class GivenUpJob:
     """A dead-lettered or quarantined job, or a failed step. ``scopes`` are from its attempt's ``Notes``."""
 
     id: str

@@ -12,7 +12,7 @@ from django_backwave.core import celery
 from django_backwave.core.states import JobState
 
 
-def is_signalled(schema: str | None) -> bool:
+def schema_sends_task_signals(schema: str | None) -> bool:
     """Whether Django's task signals are sent for jobs with this schema. Celery tasks use Celery's signals.
 
     This depends on the row, not on the task, because a worker that doesn't know the task may end its job.
@@ -20,28 +20,28 @@ def is_signalled(schema: str | None) -> bool:
     return schema != celery.SCHEMA
 
 
-def enqueues_are_heard() -> bool:
+def has_enqueue_receivers() -> bool:
     """Whether ``task_enqueued`` has a receiver, or Django's log line for it is written."""
-    return has_listeners(task_enqueued) or _is_written(logging.DEBUG)
+    return has_listeners(task_enqueued) or _would_be_logged(logging.DEBUG)
 
 
-def starts_are_heard() -> bool:
+def has_start_receivers() -> bool:
     """Whether ``task_started`` has a receiver, or Django's log line for it is written."""
-    return has_listeners(task_started) or _is_written(logging.INFO)
+    return has_listeners(task_started) or _would_be_logged(logging.INFO)
 
 
-def successes_are_heard() -> bool:
+def has_success_receivers() -> bool:
     """Whether a job's success has a receiver, or Django's log line for it is written."""
-    return end_is_heard(JobState.SUCCEEDED)
+    return has_finish_receivers(JobState.SUCCEEDED)
 
 
-def end_is_heard(state: JobState) -> bool:
+def has_finish_receivers(state: JobState) -> bool:
     """Whether ``task_finished`` has a receiver, or Django's log line for this state is written."""
     level = logging.INFO if state is JobState.SUCCEEDED else logging.ERROR
-    return has_listeners(task_finished) or _is_written(level)
+    return has_listeners(task_finished) or _would_be_logged(level)
 
 
-def _is_written(level: int) -> bool:
+def _would_be_logged(level: int) -> bool:
     """Whether Django's own log line would reach a handler.
 
     Checking the level is not enough. By default INFO is enabled, but its only handler writes nothing unless
@@ -51,13 +51,13 @@ def _is_written(level: int) -> bool:
         return False
     logger: logging.Logger | None = tasks_logger
     while logger is not None:
-        if any(level >= handler.level and _lets_pass(handler) for handler in logger.handlers):
+        if any(level >= handler.level and _passes_debug_filters(handler) for handler in logger.handlers):
             return True
         logger = logger.parent if logger.propagate else None
     return level >= logging.WARNING and not tasks_logger.hasHandlers()  # ``logging.lastResort`` writes it
 
 
-def _lets_pass(handler: logging.Handler) -> bool:
+def _passes_debug_filters(handler: logging.Handler) -> bool:
     """Whether a handler's ``RequireDebugTrue`` and ``RequireDebugFalse`` filters let records pass."""
     known = (one for one in handler.filters if isinstance(one, RequireDebugTrue | RequireDebugFalse))
     return all(one.filter(_NO_RECORD) for one in known)
@@ -68,10 +68,10 @@ _NO_RECORD = logging.makeLogRecord({})
 
 def has_listeners(signal: Signal) -> bool:
     """Whether a signal has any receiver other than those in ``_IGNORED_RECEIVER_IDS``."""
-    return any(entry[0][0] not in _LOG_KEYS for entry in signal.receivers)
+    return any(entry[0][0] not in _IGNORED_RECEIVER_IDS for entry in signal.receivers)
 
 
-SET_TASKS = (
+SET_TASKS_HINT = (
     'Set TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}. If tasks are '
     "meant to run immediately, name ImmediateBackend there."
 )
@@ -79,15 +79,15 @@ SET_TASKS = (
 
 def warn_if_tasks_are_unset(task_result: Any, **_: Any) -> None:
     """Warn if ``TASKS`` is not set. Receives the enqueues of ``ImmediateBackend``, Django's default."""
-    if not conf.has_tasks():
+    if not conf.has_tasks_setting():
         name = task_result.task.module_path
         mistakes.warn(
             "no_tasks_setting",
             name,
             f"{name} runs inside its caller, even if the transaction rolls back, and no worker gets it, "
-            f"because TASKS is not set. {SET_TASKS}",
+            f"because TASKS is not set. {SET_TASKS_HINT}",
         )
 
 
 #: The receivers that don't count as listeners: Django's own logging receivers, and the warning above.
-_LOG_KEYS = {id(receiver) for receiver in (*LOG_RECEIVERS, warn_if_tasks_are_unset)}
+_IGNORED_RECEIVER_IDS = {id(receiver) for receiver in (*LOG_RECEIVERS, warn_if_tasks_are_unset)}

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.utils import timezone
 
 
-def for_users(value: datetime) -> datetime:
+def to_project_datetime(value: datetime) -> datetime:
     """Return an aware instant as users see it: aware in UTC under USE_TZ, else naive local time."""
     if settings.USE_TZ:
         return value

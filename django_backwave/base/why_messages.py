@@ -7,20 +7,20 @@ from typing import Any, NamedTuple
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext_lazy
 
-from django_backwave.base.durations import duration
+from django_backwave.base.durations import format_duration
 from django_backwave.base.timestamps import to_utc
 from django_backwave.reasons import Reason
 
 
-def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
+def build_reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
     """Build a ``Reason`` from the template with the key ``wording``, in the active language.
 
     The value ``seconds`` is formatted as a duration for the placeholder ``time``.
     """
     text, remedy, act, operation = WORDINGS.get(wording) or SUMMARIES[wording]
     until, seconds = until and to_utc(until), values.get("seconds")
-    shown = {name: _shown(value) for name, value in values.items()}
-    shown["time"] = _("an unknown time") if seconds is None else duration(seconds)
+    shown = {name: _format_value(value) for name, value in values.items()}
+    shown["time"] = _("an unknown time") if seconds is None else format_duration(seconds)
     shown["until"] = until and f"{until:%Y-%m-%d %H:%M:%S} UTC"
     code = wording.partition("/")[0]
     return Reason(
@@ -34,19 +34,21 @@ def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> 
     )
 
 
-def for_celery(said: Reason) -> Reason:
+def with_celery_remedy(said: Reason) -> Reason:
     """Return the reason with its remedy replaced by the Celery version, if there is one."""
     return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
 
 
-def for_sqlite(said: Reason) -> Reason:
+def with_sqlite_caveat(said: Reason) -> Reason:
     """If the remedy is to add workers, append that this doesn't help atomic jobs on SQLite."""
-    return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}") if said.code in _ADD_WORKERS else said
+    return (
+        replace(said, remedy=f"{said.remedy} {_SQLITE_CAVEAT}") if said.code in _ADD_WORKERS_CODES else said
+    )
 
 
-def for_write_lock(said: Reason) -> Reason:
+def without_worker_advice(said: Reason) -> Reason:
     """Remove any advice to start or add workers, which would only wait for SQLite's write lock."""
-    return replace(said, remedy="") if said.code in _START_WORKERS | _ADD_WORKERS else said
+    return replace(said, remedy="") if said.code in _START_WORKERS_CODES | _ADD_WORKERS_CODES else said
 
 
 def with_pending_cancel(said: Reason) -> Reason:
@@ -54,23 +56,23 @@ def with_pending_cancel(said: Reason) -> Reason:
     return replace(said, text=f"{said.text} {_PENDING_CANCEL}")
 
 
-def visible(text: str) -> str:
+def quote_if_unprintable(text: str) -> str:
     """Quote a string that has leading or trailing spaces, or control characters that affect a terminal."""
     return text if text == text.strip() and text.isprintable() else repr(text)
 
 
-def _shown(value: Any) -> Any:
+def _format_value(value: Any) -> Any:
     match value:
         case None:
             return _("unknown")
         case list():
-            return ", ".join(map(visible, value))
+            return ", ".join(map(quote_if_unprintable, value))
         case str():
-            return visible(value)
+            return quote_if_unprintable(value)
     return value
 
 
-class Wording(NamedTuple):
+class ReasonTemplate(NamedTuple):
     """The message templates for one reason. ``operation`` names the function in ``operations`` to fix it."""
 
     text: Any
@@ -81,11 +83,13 @@ class Wording(NamedTuple):
 
 _REQUEUE = _("Requeue it if the work is still wanted.")
 _RUN_NOW = _("To start it immediately, use Run now.")
-_START = _("Start a worker: manage.py backwave_worker")
-_SOONER = _("To start it sooner, add workers or raise its priority.")
-_ONE_WRITER = _("On SQLite, more workers don't help atomic jobs.")
+_START_A_WORKER = _("Start a worker: manage.py backwave_worker")
+_START_SOONER = _("To start it sooner, add workers or raise its priority.")
+_SQLITE_CAVEAT = _("On SQLite, more workers don't help atomic jobs.")
 _PENDING_CANCEL = _("A cancel is pending, so the job ends with its lease and does not start again.")
-_GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
+_WHY_NO_ROW = _(
+    "It was pruned, its transaction was rolled back or is still open, or it is in another database."
+)
 _DEPLOY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
     "action=runner_not_started in the workers' logs."
@@ -97,10 +101,10 @@ _FREE_STRANDED = _(
 )
 
 #: The reason codes whose remedy is to add workers.
-_ADD_WORKERS = {"slots-busy", "behind", "late"}
+_ADD_WORKERS_CODES = {"slots-busy", "behind", "late"}
 
 #: The reason codes whose remedy is to start a worker, or to check an existing one.
-_START_WORKERS = {
+_START_WORKERS_CODES = {
     "no-worker",
     "queue-unserved",
     "lease-lapsed",
@@ -124,132 +128,136 @@ _CELERY_REMEDIES = {
 #: The templates by reason code. A suffix after "/" marks a variant of the same code.
 WORDINGS = {
     # No usable row.
-    "no-row": Wording(_("The database %(database)s has no job with this id."), _GONE, act=True),
-    "no-row/dated": Wording(
-        _("The database %(database)s has no job with this id, which was made %(time)s ago."), _GONE, act=True
+    "no-row": ReasonTemplate(_("The database %(database)s has no job with this id."), _WHY_NO_ROW, act=True),
+    "no-row/dated": ReasonTemplate(
+        _("The database %(database)s has no job with this id, which was made %(time)s ago."),
+        _WHY_NO_ROW,
+        act=True,
     ),
-    "no-row/key": Wording(
+    "no-row/key": ReasonTemplate(
         _("The database %(database)s has no job with this id, because its key was taken."),
         _("See the job %(job)s."),
     ),
-    "on-its-way": Wording(
+    "on-its-way": ReasonTemplate(
         _("It is in the outbox of the database %(database)s. What follows is about its delivery from there.")
     ),
-    "operated": Wording(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
-    "operated/anonymous": Wording(_("Somebody acted on it %(time)s ago: %(result)s.")),
-    "unreadable": Wording(
+    "operated": ReasonTemplate(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
+    "operated/anonymous": ReasonTemplate(_("Somebody acted on it %(time)s ago: %(result)s.")),
+    "unreadable": ReasonTemplate(
         _("Its row holds a value that does not fit its column."),
         _("Correct the row in the database."),
         act=True,
     ),
-    "no-answer": Wording(
+    "no-answer": ReasonTemplate(
         _("The database did not answer within %(time)s, so reasons may be missing."),
         _("Look for a migration or another transaction that locks the tables, then ask again."),
         act=True,
     ),
     # Ended.
-    "succeeded": Wording(_("It succeeded %(time)s ago.")),
-    "cancelled": Wording(
+    "succeeded": ReasonTemplate(_("It succeeded %(time)s ago.")),
+    "cancelled": ReasonTemplate(
         _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
     ),
-    "cancelled/superseded": Wording(
+    "cancelled/superseded": ReasonTemplate(
         _("It was cancelled %(time)s ago instead of tried again, because a newer job of its key replaced it.")
     ),
-    "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
-    "discarded": Wording(
+    "cancelled/by": ReasonTemplate(
+        _("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"
+    ),
+    "discarded": ReasonTemplate(
         _("It was a dead letter, and was discarded %(time)s ago; by whom is not recorded."),
         _("Requeue it only if the work was not done in another way."),
         operation="requeue",
     ),
-    "discarded/by": Wording(
+    "discarded/by": ReasonTemplate(
         _("It was a dead letter, and was discarded %(time)s ago by %(actor)s."),
         _("Requeue it only if the work was not done in another way."),
         operation="requeue",
     ),
-    "expired": Wording(
+    "expired": ReasonTemplate(
         _("It expired %(time)s ago while waiting to start, and was cancelled."),
         _REQUEUE,
         act=True,
         operation="requeue",
     ),
-    "barrier": Wording(
+    "barrier": ReasonTemplate(
         _("This row is not a job: it only stops a resolved enqueue from arriving late."),
         _("Enqueue the work again if it is still wanted."),
     ),
-    "given-up": Wording(
+    "given-up": ReasonTemplate(
         _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
         _("Fix the cause, then requeue it."),
         act=True,
         operation="requeue",
     ),
-    "given-up/kept": Wording(
+    "given-up/kept": ReasonTemplate(
         _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
         _("Fix the cause, then requeue it. It may be pruned after %(until)s."),
         act=True,
         operation="requeue",
     ),
-    "given-up/shutdown": Wording(
+    "given-up/shutdown": ReasonTemplate(
         _("It was dead-lettered %(time)s ago, because its worker shut down during its last attempt."),
         _("Requeue it if it may run again. Under --processes, workers put such a job back by themselves."),
         act=True,
         operation="requeue",
     ),
-    "set-aside": Wording(
+    "set-aside": ReasonTemplate(
         _("It was quarantined %(time)s ago, because no worker could run it."),
         _("Deploy code that accepts its name, schema and arguments, then requeue it."),
         act=True,
         operation="requeue",
     ),
-    "set-aside/step": Wording(
+    "set-aside/step": ReasonTemplate(
         _("It was quarantined %(time)s ago, because it has recorded a step that the workers' code lacks."),
         _("Its cause names the step. Put that back into steps=, then requeue it."),
         act=True,
         operation="requeue",
     ),
-    "set-aside/unreadable": Wording(
+    "set-aside/unreadable": ReasonTemplate(
         _("It was quarantined %(time)s ago, because its row could not be read."),
         _("Check the replaced values that its cause lists, then requeue it."),
         act=True,
         operation="requeue",
     ),
-    "key-busy": Wording(
+    "key-busy": ReasonTemplate(
         _("It cannot be requeued while the job %(job)s, which has the same key, is unfinished."),
         _("Wait for that job, or cancel it."),
     ),
-    "key-newer": Wording(
+    "key-newer": ReasonTemplate(
         _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
         _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
     ),
-    "key-newer/superseded": Wording(
+    "key-newer/superseded": ReasonTemplate(
         _("The job %(job)s (%(state)s) of its key has taken its place, so it can't be requeued."),
         _("Once that job has succeeded, discard this one as done, so that the jobs after it run."),
     ),
     # Running.
-    "lease-lapsed": Wording(
+    "lease-lapsed": ReasonTemplate(
         _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")
     ),
-    "lease-lapsed/alone": Wording(
+    "lease-lapsed/alone": ReasonTemplate(
         _("The lease of its worker %(worker)s ran out %(time)s ago, and no worker is alive to take over."),
-        _START,
+        _START_A_WORKER,
         act=True,
     ),
-    "worker-silent": Wording(
+    "worker-silent": ReasonTemplate(
         _("Its worker %(worker)s was last seen %(time)s ago, and its lease lasts until %(until)s.")
     ),
-    "worker-silent/gone": Wording(
+    "worker-silent/gone": ReasonTemplate(
         _("Its worker %(worker)s has exited or never reported. Its lease lasts until %(until)s.")
     ),
-    "stopping": Wording(
+    "stopping": ReasonTemplate(
         _("It was asked to stop %(time)s ago, and is still running."),
         _("If its handler ignores the request, stop the worker %(worker)s."),
     ),
-    "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
-    "runner-starting": Wording(
+    "claimed": ReasonTemplate(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
+    "runner-starting": ReasonTemplate(
         _("The worker %(worker)s has claimed it, and waits for its runner to start."),
         _("If the runner hangs, the worker kills it within two minutes, and hands the job back."),
     ),
-    "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
-    "no-progress": Wording(
+    "running": ReasonTemplate(_("It has been running for %(time)s on %(worker)s.")),
+    "no-progress": ReasonTemplate(
         _(
             "The job %(job)s (%(name)s) has no timeout, and has run on %(worker)s for %(time)s without "
             "progress."
@@ -261,7 +269,7 @@ WORDINGS = {
         act=True,
     ),
     # After other jobs.
-    "after": Wording(
+    "after": ReasonTemplate(
         ngettext_lazy(
             "It comes after %(name)s, which is %(state)s.",
             "It comes after %(count)s jobs that have not ended. The first is %(name)s, which is %(state)s.",
@@ -269,12 +277,12 @@ WORDINGS = {
         ),
         _("See the job %(job)s."),
     ),
-    "behind-key": Wording(
+    "behind-key": ReasonTemplate(
         _("A job of %(name)s has waited for %(time)s for the job %(job)s, an older one with the same key."),
         _("Look at the older job, and restart its worker if it hangs. More workers won't help."),
         act=True,
     ),
-    "after-dead": Wording(
+    "after-dead": ReasonTemplate(
         ngettext_lazy(
             "It comes after %(name)s, which is %(state)s.",
             "It comes after %(count)s jobs that have failed. The first is %(name)s, which is %(state)s.",
@@ -284,185 +292,187 @@ WORDINGS = {
         act=True,
         operation="requeue_parent",
     ),
-    "after/sequence": Wording(
+    "after/sequence": ReasonTemplate(
         _("It waits in its sequence. The first job there is %(name)s, which is %(state)s."),
         _("See the job %(job)s."),
     ),
-    "behind-sequence": Wording(
+    "behind-sequence": ReasonTemplate(
         _("A job of %(name)s has waited for %(time)s in its sequence, whose first job is now %(job)s."),
         _("Check whether that job hangs or keeps failing, or the backlog is long. More workers won't help."),
         act=True,
     ),
-    "after-dead/sequence": Wording(
+    "after-dead/sequence": ReasonTemplate(
         _("Its sequence is held up by %(name)s, which is %(state)s."),
         _("Requeue or discard the job %(job)s, and the others follow by themselves."),
         act=True,
         operation="requeue_parent",
     ),
-    "after-dead/far": Wording(
+    "after-dead/far": ReasonTemplate(
         _("The jobs before it are held up by %(name)s, which is %(state)s."),
         _("Requeue the job %(job)s, and the others follow by themselves."),
         act=True,
         operation="requeue_parent",
     ),
-    "after-dead/superseded": Wording(
+    "after-dead/superseded": ReasonTemplate(
         _("It is held up by %(name)s, which is %(state)s. A newer job of its key has taken its place."),
         _("Once the newer job has succeeded, discard the job %(job)s as done, and this one follows."),
         act=True,
     ),
-    "after-dead/discarded": Wording(
+    "after-dead/discarded": ReasonTemplate(
         _("It comes after %(name)s, the job %(job)s, which was discarded."),
         _("To start without it, use Run now. Otherwise cancel this job."),
         act=True,
     ),
-    "after-dead/far/discarded": Wording(
+    "after-dead/far/discarded": ReasonTemplate(
         _("The jobs before it are held up by %(name)s, which was discarded."),
         _("Use Run now on the jobs that wait for the job %(job)s, or cancel them."),
         act=True,
     ),
-    "after-lost/far": Wording(
+    "after-lost/far": ReasonTemplate(
         _("The jobs before it are held up by the job %(job)s, which is gone."),
         _("Use Run now on the job %(child)s, or cancel it."),
         act=True,
     ),
-    "after-lost": Wording(
+    "after-lost": ReasonTemplate(
         _("It comes after the job %(job)s, which is gone."), _("Use Run now, or cancel it."), act=True
     ),
-    "after-untold": Wording(
+    "after-untold": ReasonTemplate(
         _("The jobs before it have ended, and a worker should act on that within seconds.")
     ),
-    "after-untold/stranded": Wording(
+    "after-untold/stranded": ReasonTemplate(
         _("The jobs before it have ended, but it was not freed. A worker should do that within minutes."),
         _("Check that only one database node takes writes."),
         act=True,
     ),
-    "after-untold/late": Wording(
+    "after-untold/late": ReasonTemplate(
         _("A job before it ended %(time)s ago, and no worker has acted on that."),
         _("Start a worker of this release, and look for a transaction that locks this job."),
         act=True,
     ),
-    "after-cancelled/gone": Wording(
+    "after-cancelled/gone": ReasonTemplate(
         _("It was cancelled because it comes after the job %(job)s, which is gone."),
         _("Enqueue the work again if it is still wanted."),
     ),
-    "after-cancelled/discarded": Wording(
+    "after-cancelled/discarded": ReasonTemplate(
         _("It was cancelled because it comes after the job %(job)s, which was discarded."),
         _("To run it without that job, requeue it and then use Run now."),
         operation="requeue",
     ),
-    "after-cancelled": Wording(
+    "after-cancelled": ReasonTemplate(
         _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),
         _("If the work is still wanted, requeue that job, and this one unless it comes back with it."),
         operation="requeue",
     ),
     # Under a limit.
-    "old-workers": Wording(
+    "old-workers": ReasonTemplate(
         _("Only workers of an older release could take it, and those start no jobs under a limit."),
         _("Finish the deploy."),
         act=True,
     ),
-    "limit-unknown": Wording(
+    "limit-unknown": ReasonTemplate(
         _("No worker has declared the limit %(limit)s."),
         _("Start a worker whose code declares it. If no code has it any more, call set_limit()."),
         act=True,
     ),
-    "limit-stopped": Wording(
+    "limit-stopped": ReasonTemplate(
         _("An operator has set the limit %(limit)s to a concurrency of 0."),
         _("Change it on the page Limits."),
         act=True,
     ),
-    "limit-closed": Wording(
+    "limit-closed": ReasonTemplate(
         _("The limit %(limit)s is closed until %(until)s, because a handler raised SlowDown."),
         _("If the other side is ready, open it on the page Limits."),
     ),
-    "limit-closed/pace": Wording(_("The rate of the limit %(limit)s allows the next start in %(time)s.")),
-    "limit-full": Wording(
+    "limit-closed/pace": ReasonTemplate(
+        _("The rate of the limit %(limit)s allows the next start in %(time)s.")
+    ),
+    "limit-full": ReasonTemplate(
         _("The limit %(limit)s is full: %(count)s running, the longest for %(time)s."),
         _("See the job %(job)s, or raise the limit."),
     ),
-    "limit-full/behind": Wording(
+    "limit-full/behind": ReasonTemplate(
         _("The queue %(queue)s is behind its limit %(limit)s, which is full: a job has waited for %(time)s."),
         _("Look at the jobs that hold its places, or raise the limit. More workers won't help."),
         act=True,
     ),
-    "limit-turn": Wording(
+    "limit-turn": ReasonTemplate(
         ngettext_lazy(
             "%(count)s job of the lane %(lane)s comes first, and lanes take turns.",
             "%(count)s jobs of the lane %(lane)s come first, and lanes take turns.",
             "count",
         )
     ),
-    "limit-turn/many": Wording(
+    "limit-turn/many": ReasonTemplate(
         _("At least %(count)s jobs of the lane %(lane)s come first, and lanes take turns.")
     ),
-    "limit-turn/first": Wording(
+    "limit-turn/first": ReasonTemplate(
         _("It is the next job of the lane %(lane)s, and needs its turn and a free slot.")
     ),
     # Not started.
-    "waiting": Wording(
+    "waiting": ReasonTemplate(
         _("It waits for something that this release does not know."),
         _("Ask with the release that enqueued it."),
         act=True,
     ),
-    "expiring": Wording(
+    "expiring": ReasonTemplate(
         _("It expired %(time)s ago, so the next sweep cancels it."),
         _("Requeue it after that if the work is still wanted."),
         act=True,
     ),
-    "due-too-late": Wording(
+    "due-too-late": ReasonTemplate(
         _("It is due in %(time)s, but expires before that, at %(until)s."),
         _RUN_NOW,
         act=True,
         operation="run_now",
     ),
-    "later": Wording(_("It is due in %(time)s."), _RUN_NOW, operation="run_now"),
-    "retry": Wording(
+    "later": ReasonTemplate(_("It is due in %(time)s."), _RUN_NOW, operation="run_now"),
+    "retry": ReasonTemplate(
         _("Failure %(failures)s of %(most)s was %(error)s, and the next attempt is due in %(time)s."),
         _RUN_NOW,
         operation="run_now",
     ),
-    "retry/celery": Wording(
+    "retry/celery": ReasonTemplate(
         _("Its last attempt ended with %(error)s, and the next is due in %(time)s."),
         _RUN_NOW,
         operation="run_now",
     ),
-    "snoozed": Wording(
+    "snoozed": ReasonTemplate(
         _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
     ),
-    "sleeping": Wording(
+    "sleeping": ReasonTemplate(
         _("It sleeps in the step “%(step)s” for another %(time)s."),
         _("To end the sleep, use Run now."),
         operation="run_now",
     ),
-    "receiving": Wording(
+    "receiving": ReasonTemplate(
         _("It waits for the event “%(event)s”, for another %(time)s at most."),
         _("It continues when that event is sent, or when the time is up."),
     ),
-    "queue-paused": Wording(
+    "queue-paused": ReasonTemplate(
         _("The queue %(queue)s has been paused for %(time)s."),
         _("Resume the queue."),
         act=True,
         operation="resume",
     ),
-    "queue-paused/by": Wording(
+    "queue-paused/by": ReasonTemplate(
         _("The queue %(queue)s has been paused for %(time)s, by %(actor)s."),
         _("Resume the queue."),
         act=True,
         operation="resume",
     ),
-    "name-paused": Wording(
+    "name-paused": ReasonTemplate(
         _("The job name %(name)s has been paused for %(time)s."),
         _("Resume the job name."),
         act=True,
         operation="resume",
     ),
-    "name-paused/by": Wording(
+    "name-paused/by": ReasonTemplate(
         _("The job name %(name)s has been paused for %(time)s, by %(actor)s."),
         _("Resume the job name."),
         act=True,
         operation="resume",
     ),
-    "database-locked": Wording(
+    "database-locked": ReasonTemplate(
         _("A transaction holds SQLite's write lock, which keeps all workers out."),
         _(
             "Fix this first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
@@ -471,26 +481,26 @@ WORDINGS = {
         ),
         act=True,
     ),
-    "database-locked/brief": Wording(
+    "database-locked/brief": ReasonTemplate(
         _("A transaction has held SQLite's write lock for at least %(time)s, and workers wait for it."),
         _("An atomic job does that while it runs. If nothing moves, ask again in 30 seconds."),
     ),
-    "no-worker": Wording(_("No worker is alive."), _START, act=True),
-    "queue-unserved": Wording(
+    "no-worker": ReasonTemplate(_("No worker is alive."), _START_A_WORKER, act=True),
+    "queue-unserved": ReasonTemplate(
         _("No live worker serves the queue %(queue)s."),
         _("Start a worker with --queue for it, or one that serves all queues."),
         act=True,
     ),
-    "name-unknown": Wording(_("No live worker knows the job name %(name)s."), _DEPLOY, act=True),
-    "name-unknown/here": Wording(
+    "name-unknown": ReasonTemplate(_("No live worker knows the job name %(name)s."), _DEPLOY, act=True),
+    "name-unknown/here": ReasonTemplate(
         _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
     ),
-    "handed-back": Wording(
+    "handed-back": ReasonTemplate(
         _("It has been due for %(time)s, but workers hand it back because the database is full or busy."),
         _("Read its cause, and look for action=too_few_connections or atomic_put_off in the workers' logs."),
         act=True,
     ),
-    "no-route": Wording(
+    "no-route": ReasonTemplate(
         _(
             "Workers have handed it back for %(time)s, because its name, schema or arguments did not fit, or "
             "because it got no runner."
@@ -501,60 +511,62 @@ WORDINGS = {
         ),
         act=True,
     ),
-    "no-route/runner": Wording(
+    "no-route/runner": ReasonTemplate(
         _("Workers have handed it back for %(time)s, because it got no runner."),
         _("Read its cause, and look for action=runner_not_started in the workers' logs."),
         act=True,
     ),
-    "no-route/step": Wording(
+    "no-route/step": ReasonTemplate(
         _("Workers have held it back for %(time)s, because it has recorded a step that their code lacks."),
         _("Its cause names the step. Put that back into steps= before %(until)s, or it is quarantined."),
         act=True,
     ),
-    "link-away": Wording(
+    "link-away": ReasonTemplate(
         _("No worker has reached RabbitMQ for %(time)s. Messages wait until it is back."),
         _("Look for action=link_away in the workers' logs, and check RabbitMQ or BACKWAVE['RABBITMQ']."),
         act=True,
     ),
-    "sequence-stuck": Wording(
+    "sequence-stuck": ReasonTemplate(
         _("The first message of the sequence %(sequence)s has waited for %(time)s: %(error)s."),
         _("Fix the cause, or delete that message on the page Messages in sequences."),
         act=True,
     ),
-    "spent": Wording(
+    "spent": ReasonTemplate(
         _("It has used up its attempt numbers, and can never run again."),
         _("Enqueue the work again."),
         act=True,
     ),
-    "locked": Wording(_("Another transaction has locked its row."), _("End that transaction."), act=True),
-    "locked/by": Wording(
+    "locked": ReasonTemplate(
+        _("Another transaction has locked its row."), _("End that transaction."), act=True
+    ),
+    "locked/by": ReasonTemplate(
         _("A transaction that began %(time)s ago has locked its row: connection %(pid)s (%(application)s)."),
         _("End that transaction."),
         act=True,
     ),
-    "slots-busy": Wording(
+    "slots-busy": ReasonTemplate(
         _("Every slot of the workers that could take it is busy (%(slots)s in total)."),
         _("To start it sooner, add workers."),
     ),
-    "slots-busy/by": Wording(
+    "slots-busy/by": ReasonTemplate(
         _(
             "Every slot of the workers that could take it is busy (%(slots)s in total). The job %(job)s "
             "(%(name)s) has run longest, for %(time)s."
         ),
         _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
     ),
-    "slots-busy/stalled": Wording(
+    "slots-busy/stalled": ReasonTemplate(
         _(
             "Every slot of the workers that could take it is busy (%(slots)s in total). Of the jobs that "
             "show no progress, the job %(job)s (%(name)s) has run longest, for %(time)s."
         ),
         _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
     ),
-    "strict-order": Wording(
+    "strict-order": ReasonTemplate(
         _("Its workers run with --strict, and take the jobs of the queue %(queue)s first."),
         _("To start it sooner, add a worker that serves its queue first."),
     ),
-    "slot-kept": Wording(
+    "slot-kept": ReasonTemplate(
         _(
             "The code of the job %(job)s (%(name)s) has kept a slot of the worker %(worker)s for %(time)s "
             "since its attempt ended."
@@ -565,24 +577,24 @@ WORDINGS = {
         ),
         act=True,
     ),
-    "behind": Wording(
+    "behind": ReasonTemplate(
         ngettext_lazy(
             "%(count)s due job of its queue comes first.",
             "%(count)s due jobs of its queue come first.",
             "count",
         ),
-        _SOONER,
+        _START_SOONER,
     ),
-    "behind/many": Wording(
+    "behind/many": ReasonTemplate(
         ngettext_lazy(
             "At least %(count)s due job of its queue comes first.",
             "At least %(count)s due jobs of its queue come first.",
             "count",
         ),
-        _SOONER,
+        _START_SOONER,
     ),
-    "any-moment": Wording(_("Nothing holds it, so a worker should take it within seconds.")),
-    "not-known": Wording(
+    "any-moment": ReasonTemplate(_("Nothing holds it, so a worker should take it within seconds.")),
+    "not-known": ReasonTemplate(
         _("The rows show nothing that holds it, and it has been due for %(time)s."),
         _(
             "Ask again shortly. If nothing changes, look for action=database_trouble or runner_not_started "
@@ -590,56 +602,56 @@ WORDINGS = {
         ),
         act=True,
     ),
-    "late": Wording(
+    "late": ReasonTemplate(
         _("The queue %(queue)s is late: a job has been due for %(time)s."),
         _("Start more workers, unless something else holds that job."),
         act=True,
     ),
-    "unsent": Wording(
+    "unsent": ReasonTemplate(
         _("A message to RabbitMQ has been unsent for %(time)s."),
         _("Check RabbitMQ, and the workers of the queue messages."),
         act=True,
     ),
-    "undelivered": Wording(
+    "undelivered": ReasonTemplate(
         _("A job in the outbox has been undelivered for %(time)s."),
         _("Look for action=delivery_put_off in the logs of its workers, which need the jobs' database."),
         act=True,
     ),
     # Schedules.
-    "no-schedule": Wording(
+    "no-schedule": ReasonTemplate(
         _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
         _("Check the name with manage.py backwave_status."),
         act=True,
     ),
-    "no-schedule/shards": Wording(
+    "no-schedule/shards": ReasonTemplate(
         _("The database %(database)s has no schedule named %(name)s, and no other shard was searched."),
         _("Find it with manage.py backwave_status --shard all, and ask again with --database for its shard."),
         act=True,
     ),
-    "schedule-paused": Wording(
+    "schedule-paused": ReasonTemplate(
         _("The schedule %(name)s has been paused for %(time)s."), _("Resume the schedule."), act=True
     ),
-    "schedule-paused/by": Wording(
+    "schedule-paused/by": ReasonTemplate(
         _("The schedule %(name)s has been paused for %(time)s, by %(actor)s."),
         _("Resume the schedule."),
         act=True,
     ),
-    "schedule-unserved": Wording(
+    "schedule-unserved": ReasonTemplate(
         _("No live worker declares the schedule %(name)s."),
         _("Start a worker whose code declares it, without --drain. If it is no longer wanted, delete it."),
         act=True,
     ),
-    "schedule-unserved/stored": Wording(
+    "schedule-unserved/stored": ReasonTemplate(
         _("No live worker that runs schedules knows %(job_name)s, the job of the schedule %(name)s."),
         _DEPLOY,
         act=True,
     ),
-    "schedule-failing": Wording(
+    "schedule-failing": ReasonTemplate(
         _("The enqueue of the schedule %(name)s has been failing for %(time)s: %(error)s."),
         _("Look for action=schedule_failed in the workers' logs, and fix the cause."),
         act=True,
     ),
-    "schedule-late": Wording(
+    "schedule-late": ReasonTemplate(
         _("The schedule %(name)s was due %(time)s ago, and no worker has dealt with it."),
         _(
             "If workers run, look for action=schedules_unavailable in their logs, and for an open "
@@ -647,27 +659,27 @@ WORDINGS = {
         ),
         act=True,
     ),
-    "schedule-disputed": Wording(
+    "schedule-disputed": ReasonTemplate(
         _("Workers disagree about the schedule %(name)s. All follow %(rule)s, but some declare %(others)s."),
         _("Give it the same time on every host. To spread times, write H instead of drawing a number."),
         act=True,
     ),
-    "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),
-    "schedule-blocked/long": Wording(
+    "schedule-blocked": ReasonTemplate(_("It makes no new job while its last one, %(job)s, is unfinished.")),
+    "schedule-blocked/long": ReasonTemplate(
         _("The schedule %(name)s has skipped its times for %(time)s, because its job %(job)s is unfinished."),
         _("Check that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
         act=True,
     ),
-    "schedule-given-up": Wording(_("Its last job, %(job)s, is a dead letter.")),
-    "schedule-blocked/key": Wording(
+    "schedule-given-up": ReasonTemplate(_("Its last job, %(job)s, is a dead letter.")),
+    "schedule-blocked/key": ReasonTemplate(
         _("Its last occurrence made no job, because the job %(job)s had the key.")
     ),
-    "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
+    "schedule-next": ReasonTemplate(_("The schedule's next time is in %(time)s, at %(until)s.")),
 }
 
 #: Templates that only monitoring and the admin use. ``why()`` never returns these.
 SUMMARIES = {
-    "stranded": Wording(
+    "stranded": ReasonTemplate(
         ngettext_lazy(
             "%(count)s job waits for nothing, or for a job that is gone: %(job)s.",
             "%(count)s jobs wait for nothing, or for a job that is gone. The first is %(job)s.",
@@ -675,7 +687,7 @@ SUMMARIES = {
         ),
         _FREE_STRANDED,
     ),
-    "stranded/many": Wording(
+    "stranded/many": ReasonTemplate(
         ngettext_lazy(
             "At least %(count)s job waits for nothing, or for a job that is gone: %(job)s.",
             "At least %(count)s jobs wait for nothing, or for a job that is gone. One is %(job)s.",
@@ -683,11 +695,11 @@ SUMMARIES = {
         ),
         _FREE_STRANDED,
     ),
-    "untold": Wording(
+    "untold": ReasonTemplate(
         _("The job %(job)s still waits for one that ended %(time)s ago."),
         WORDINGS["after-untold/late"].remedy,
     ),
-    "unroutable": Wording(
+    "unroutable": ReasonTemplate(
         _("Workers of the queue %(queue)s keep handing back the job %(job)s of %(name)s, due for %(time)s."),
         _(
             "Its cause says why. Deploy code that accepts its name, schema, arguments and steps, or let its "
@@ -695,34 +707,34 @@ SUMMARIES = {
             "start."
         ),
     ),
-    "lapsed": Wording(
+    "lapsed": ReasonTemplate(
         _("The lease of the job %(job)s ran out %(time)s ago, and no worker has swept it."),
         _("Start a worker: any worker sweeps the leases of all queues. Look for a lock on the job's row."),
     ),
-    "silent": Wording(
+    "silent": ReasonTemplate(
         ngettext_lazy(
             "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s lease.",
             "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s leases.",
             "count",
         )
     ),
-    "hidden": Wording(_("It depends on a job that you may not see.")),
-    "buried": Wording(
+    "hidden": ReasonTemplate(_("It depends on a job that you may not see.")),
+    "buried": ReasonTemplate(
         _("The queue %(queue)s has at least %(count)s due jobs of paused names."),
         _("Resume those names, or cancel their jobs."),
     ),
-    "no-consumer": Wording(
+    "no-consumer": ReasonTemplate(
         _("No live consumer is subscribed to the broker queue %(queue)s."),
         _("Start manage.py backwave_consume. If it runs, look for action=broker_away in its log."),
     ),
-    "consumer-busy": Wording(
+    "consumer-busy": ReasonTemplate(
         _("The consumer %(consumer)s has been stuck on a message for %(time)s, and others wait for it."),
         _(
             "If its log has action=consumer_blocked, end the database session that blocks it. Otherwise "
             "restart the consumer, and give @on_message a timeout."
         ),
     ),
-    "consumer-unacked": Wording(
+    "consumer-unacked": ReasonTemplate(
         ngettext_lazy(
             "The consumer %(consumer)s holds %(count)s message that it can neither apply nor store.",
             "The consumer %(consumer)s holds %(count)s messages that it can neither apply nor store.",
@@ -733,7 +745,7 @@ SUMMARIES = {
 }
 
 
-def listed(names: list[str], most: int = 3) -> str:
+def join_first_names(names: list[str], most: int = 3) -> str:
     """Join the first few names, and count the rest."""
     shown = ", ".join(names[:most])
     return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown

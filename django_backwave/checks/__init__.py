@@ -11,7 +11,7 @@ from typing import Any
 from django.core.checks import CheckMessage, Tags, register
 
 
-def _registered(
+def _register_lazy_check(
     name: str, module: str, *tags: str, deploy: bool = False
 ) -> Callable[..., list[CheckMessage]]:
     def check(*args: Any, **options: Any) -> list[CheckMessage]:
@@ -22,13 +22,13 @@ def _registered(
     return check
 
 
-check_alerts = _registered("check_alerts", "alerts")
-check_celery = _registered("check_celery", "celery")
-check_databases = _registered("check_databases", "databases")
-check_deployment = _registered("check_deployment", "deployment", deploy=True)
-check_handlers = _registered("check_handlers", "handlers")
-check_options = _registered("check_options", "settings")
-check_query_caches = _registered("check_query_caches", "query_caches")
-check_rabbitmq = _registered("check_rabbitmq", "rabbitmq")
-check_row_locks = _registered("check_row_locks", "databases", Tags.database)
-check_settings = _registered("check_settings", "settings")
+check_alerts = _register_lazy_check("check_alerts", "alerts")
+check_celery = _register_lazy_check("check_celery", "celery")
+check_databases = _register_lazy_check("check_databases", "databases")
+check_deployment = _register_lazy_check("check_deployment", "deployment", deploy=True)
+check_handlers = _register_lazy_check("check_handlers", "handlers")
+check_options = _register_lazy_check("check_options", "settings")
+check_query_caches = _register_lazy_check("check_query_caches", "query_caches")
+check_rabbitmq = _register_lazy_check("check_rabbitmq", "rabbitmq")
+check_row_locks = _register_lazy_check("check_row_locks", "databases", Tags.database)
+check_settings = _register_lazy_check("check_settings", "settings")

@@ -16,7 +16,7 @@ _RECEIVERS = "django_backwave.amqp.receivers"
 _SCHEDULES = "django_backwave.features.schedules.declared"
 
 
-def receivers() -> dict[str, Receiver]:
+def declared_receivers() -> dict[str, Receiver]:
     """Return the declared message receivers, by broker queue."""
     return import_module(_RECEIVERS).declared() if _RECEIVERS in sys.modules else {}
 

@@ -9,13 +9,15 @@ from django.core.exceptions import ImproperlyConfigured
 from django_backwave import conf
 from django_backwave.base.admin_emails import admin_addresses
 
-_UNSENT = tuple(f"django.core.mail.backends.{each}." for each in ("console", "dummy", "filebased"))
+_NON_SENDING_BACKENDS = tuple(
+    f"django.core.mail.backends.{each}." for each in ("console", "dummy", "filebased")
+)
 
 
 def check_alerts(**_: Any) -> list[CheckMessage]:
     """Report alert emails that would reach nobody (W040)."""
     is_mailed = conf.is_set("ALERT") and conf.value("ALERT") == "django_backwave.alerts.mail_admins"
-    if not (cause := is_mailed and _why_unsent()):
+    if not (cause := is_mailed and _why_mail_is_not_sent()):
         return []
     return [
         Warning(
@@ -27,7 +29,7 @@ def check_alerts(**_: Any) -> list[CheckMessage]:
     ]
 
 
-def _why_unsent() -> str:
+def _why_mail_is_not_sent() -> str:
     try:
         admin_addresses()
     except ImproperlyConfigured as error:
@@ -41,4 +43,6 @@ def _why_unsent() -> str:
         job_backends.append("post_office.")
     if conf.has_celery() and backend.startswith(tuple(job_backends)):
         return f"{backend} sends mail through a job, which waits while workers are dead or stuck"
-    return f"{backend} sends no mail" if backend.startswith(_UNSENT) and not settings.DEBUG else ""
+    return (
+        f"{backend} sends no mail" if backend.startswith(_NON_SENDING_BACKENDS) and not settings.DEBUG else ""
+    )

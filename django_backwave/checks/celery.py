@@ -17,7 +17,7 @@ from django_backwave.client import discovery
 def check_celery(**_: Any) -> list[CheckMessage]:
     """Report a setup that can't work as errors, and work that would silently go wrong as warnings."""
     if not conf.has_celery():
-        return list(_half_set_up())
+        return list(_check_incomplete_setup())
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django reports it
             get_resolver().url_patterns  # noqa: B018 - views may define tasks and receivers
@@ -27,25 +27,27 @@ def check_celery(**_: Any) -> list[CheckMessage]:
         return []
     from django_backwave.checks import celery_app  # which imports Celery
 
-    return list(celery_app.findings())
+    return list(celery_app.check_celery_app())
 
 
-def _half_set_up() -> Iterator[CheckMessage]:
+def _check_incomplete_setup() -> Iterator[CheckMessage]:
     is_named = conf.is_set("CELERY_APP") and conf.value("CELERY_APP")
     urls = [getattr(settings, name, None) for name in ("CELERY_BROKER_URL", "BROKER_URL")]
     if is_named and find_spec("celery") is None:
         hint = "Install the extra [celery], or Celery itself: pip install celery."
-        yield _error('BACKWAVE["CELERY_APP"] is set, but Celery is not installed.', hint)
-    elif _has_ours([*urls, os.environ.get("CELERY_BROKER_URL")]):
+        yield _setup_error('BACKWAVE["CELERY_APP"] is set, but Celery is not installed.', hint)
+    elif _has_backwave_url([*urls, os.environ.get("CELERY_BROKER_URL")]):
         hint = 'Set it to what follows "celery -A".'
-        yield _error('Celery\'s broker is backwave://, but BACKWAVE["CELERY_APP"] is not set.', hint)
+        yield _setup_error('Celery\'s broker is backwave://, but BACKWAVE["CELERY_APP"] is not set.', hint)
     elif conf.is_set("CELERY_BEAT") and conf.value("CELERY_BEAT"):
-        yield _error('BACKWAVE["CELERY_BEAT"] does nothing without "CELERY_APP".', "Set both, or neither.")
+        yield _setup_error(
+            'BACKWAVE["CELERY_BEAT"] does nothing without "CELERY_APP".', "Set both, or neither."
+        )
 
 
-def _has_ours(urls: Iterable[object]) -> bool:
+def _has_backwave_url(urls: Iterable[object]) -> bool:
     return any(str(url).startswith("backwave:") for url in urls)
 
 
-def _error(text: str, hint: str) -> Error:
+def _setup_error(text: str, hint: str) -> Error:
     return Error(text, hint=hint, id="django_backwave.E011")

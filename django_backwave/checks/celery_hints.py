@@ -14,21 +14,21 @@ _OLD_NAMES = {
 }
 
 
-def for_broker(app: Any) -> str:
+def broker_hint(app: Any) -> str:
     """Return the steps that make an app send its tasks to ``backwave://``."""
     steps = [_how_to_set(app, "broker_url", '"backwave://"', argument="broker")]
     for setting in ("broker_write_url", "broker_transport"):
         if app.conf.get(setting):
             steps.append(f"Remove {describe_setting(app, setting)}.")
-    steps += _remove_variables("CELERY_BROKER_URL", "CELERY_BROKER_WRITE_URL")
+    steps += _environment_removal_hints("CELERY_BROKER_URL", "CELERY_BROKER_WRITE_URL")
     return " ".join(steps)
 
 
-def for_result_backend(app: Any) -> str:
+def result_backend_hint(app: Any) -> str:
     """Return the steps that give an app a result backend that works."""
     steps = [
         _how_to_set(app, "result_backend", 'the URL of your Redis or "django-db"', argument="backend"),
-        *_remove_variables("CELERY_RESULT_BACKEND"),
+        *_environment_removal_hints("CELERY_RESULT_BACKEND"),
         "Don't derive it from the broker's URL.",
         'For "django-db", install django-celery-results, add "django_celery_results" to INSTALLED_APPS, and '
         "run manage.py migrate.",
@@ -43,7 +43,7 @@ def describe_setting(app: Any, setting: str) -> str:
 
 
 def _how_to_set(app: Any, setting: str, value: str, *, argument: str) -> str:
-    if not _configuration(app):
+    if not _configured_names(app):
         return (
             f"Your app doesn't read Django's settings, so set {argument}= of Celery() to {value}. "
             f"Remove any {setting} that your code puts into app.conf."
@@ -55,7 +55,7 @@ def _how_to_set(app: Any, setting: str, value: str, *, argument: str) -> str:
     )
 
 
-def _remove_variables(*names: str) -> list[str]:
+def _environment_removal_hints(*names: str) -> list[str]:
     return [f"Remove {name} from the environment." for name in names if os.environ.get(name)]
 
 
@@ -63,15 +63,15 @@ def _name_in_configuration(app: Any, setting: str) -> str:
     if app.namespace:
         name = f"{app.namespace.rstrip('_')}_{setting}"
         return name.upper() if app.namespace.isupper() else name.lower()
-    has_old_names = any(key.startswith(("BROKER_", "CELERY")) for key in _configuration(app))
+    has_old_names = any(key.startswith(("BROKER_", "CELERY")) for key in _configured_names(app))
     return _OLD_NAMES[setting] if has_old_names or _reads_django_settings(app) else setting
 
 
-def _configuration(app: Any) -> list[str]:
+def _configured_names(app: Any) -> list[str]:
     """Return the setting names that the app has loaded, for example with ``config_from_object()``."""
     loaded = app.loader.conf
     return [] if loaded is None else list(loaded)
 
 
 def _reads_django_settings(app: Any) -> bool:
-    return "INSTALLED_APPS" in _configuration(app)
+    return "INSTALLED_APPS" in _configured_names(app)

@@ -8,7 +8,7 @@ from django_backwave import conf
 from django_backwave.compat import TASKS_PACKAGE, task_backends
 
 #: Django's backends that don't store tasks, each with a description for the warning.
-FORGETFUL = {
+DEVELOPMENT_BACKENDS = {
     f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend": "runs tasks inside the request",
     f"{TASKS_PACKAGE}.backends.dummy.DummyBackend": "never runs a task",
 }
@@ -18,10 +18,10 @@ def check_deployment(**_: Any) -> list[CheckMessage]:
     """Report a forgotten ImmediateBackend or DummyBackend (W005)."""
     return [
         Warning(
-            f"TASKS[{alias!r}] is {entry['BACKEND']}, which {FORGETFUL[entry['BACKEND']]}.",
+            f"TASKS[{alias!r}] is {entry['BACKEND']}, which {DEVELOPMENT_BACKENDS[entry['BACKEND']]}.",
             hint='Set its BACKEND to "django_backwave.BackWaveBackend".',
             id="django_backwave.W005",
         )
         for alias, entry in task_backends.settings.items()
-        if entry.get("BACKEND") in FORGETFUL and conf.has_tasks()
+        if entry.get("BACKEND") in DEVELOPMENT_BACKENDS and conf.has_tasks_setting()
     ]

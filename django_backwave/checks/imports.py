@@ -8,7 +8,7 @@ from importlib.util import resolve_name
 from types import ModuleType
 
 
-def imports_of(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]]) -> Iterator[str]:
+def find_imports(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]]) -> Iterator[str]:
     """Yield the dotted path of everything that a module imports.
 
     ``statements`` selects the AST nodes to examine. A module without readable source yields nothing.

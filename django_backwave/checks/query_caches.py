@@ -16,16 +16,18 @@ from django_backwave.checks.databases import job_databases
 def check_query_caches(**_: Any) -> Iterator[CheckMessage]:
     """Report a package that would cache reads of this app's tables (W043)."""
     models = list(apps.get_app_config("django_backwave").get_models())
-    if apps.is_installed("cachalot") and _cachalot_caches(models):
-        yield _warning("django-cachalot", 'Add "django_backwave" to the setting CACHALOT_UNCACHABLE_APPS.')
-    if apps.is_installed("cacheops") and _cacheops_caches(models):
-        yield _warning(
+    if apps.is_installed("cachalot") and _is_cached_by_cachalot(models):
+        yield _cache_warning(
+            "django-cachalot", 'Add "django_backwave" to the setting CACHALOT_UNCACHABLE_APPS.'
+        )
+    if apps.is_installed("cacheops") and _is_cached_by_cacheops(models):
+        yield _cache_warning(
             "django-cacheops",
             'Add "django_backwave.*": None to the setting CACHEOPS, in place of any entries for its models.',
         )
 
 
-def _cachalot_caches(models: list[type[Model]]) -> bool:
+def _is_cached_by_cachalot(models: list[type[Model]]) -> bool:
     from cachalot.settings import cachalot_settings
     from cachalot.utils import is_cachable
 
@@ -35,14 +37,14 @@ def _cachalot_caches(models: list[type[Model]]) -> bool:
     return in_cached_database and any(is_cachable(model._meta.db_table) for model in models)
 
 
-def _cacheops_caches(models: list[type[Model]]) -> bool:
+def _is_cached_by_cacheops(models: list[type[Model]]) -> bool:
     from cacheops.conf import model_profile, settings
 
     profiles = filter(None, map(model_profile, models))
     return bool(settings.CACHEOPS_ENABLED) and any(profile["ops"] for profile in profiles)
 
 
-def _warning(package: str, hint: str) -> CheckMessage:
+def _cache_warning(package: str, hint: str) -> CheckMessage:
     # Only a warning: an error would also stop ``migrate`` and ``runserver`` in a project that used to work.
     return Warning(
         f"{package} caches the queries of django_backwave, so schedules stop, and workers may miss changes.",

@@ -16,11 +16,11 @@ from django_backwave import conf
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, Task, task_backends
-from django_backwave.core.policy import duration
+from django_backwave.core.policy import seconds_in_range
 from django_backwave.store.common import reactions
 
 #: Keys whose values must never appear in a message.
-SECRET = {"METRICS_TOKEN"}
+SECRET_KEYS = {"METRICS_TOKEN"}
 
 
 def check_settings(**_: Any) -> list[CheckMessage]:
@@ -34,7 +34,12 @@ def check_settings(**_: Any) -> list[CheckMessage]:
                 id="django_backwave.E002",
             )
         ]
-    return [*_unknown_keys(given), *_wrong_values(given), *_wrong_thresholds(given), *_short_histories(given)]
+    return [
+        *_check_unknown_keys(given),
+        *_check_values(given),
+        *_check_thresholds(given),
+        *_check_short_retention(given),
+    ]
 
 
 def check_options(**_: Any) -> list[CheckMessage]:
@@ -46,12 +51,12 @@ def check_options(**_: Any) -> list[CheckMessage]:
             "and settings of the app to BACKWAVE.",
             id="django_backwave.E005",
         )
-        for alias, options in _options_of_ours()
-        for wrong in _wrong_options(alias, options)
+        for alias, options in _backwave_backend_options()
+        for wrong in _option_errors(alias, options)
     ]
 
 
-def _wrong_options(alias: str, options: Any) -> Iterator[str]:
+def _option_errors(alias: str, options: Any) -> Iterator[str]:
     for one in [{name: value} for name, value in options.items()] if isinstance(options, dict) else [options]:
         try:
             alias_defaults(alias, one)
@@ -59,7 +64,7 @@ def _wrong_options(alias: str, options: Any) -> Iterator[str]:
             yield str(error)
 
 
-def _options_of_ours() -> Iterator[tuple[str, Any]]:
+def _backwave_backend_options() -> Iterator[tuple[str, Any]]:
     for alias in task_backends:
         try:
             backend = task_backends[alias]
@@ -69,7 +74,7 @@ def _options_of_ours() -> Iterator[tuple[str, Any]]:
             yield alias, backend.options
 
 
-def _unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key in given.keys() - conf.DEFAULTS.keys():
         yield Error(
             f"BACKWAVE has the unknown key {key!r}.",
@@ -78,10 +83,10 @@ def _unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
         )
 
 
-def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key, (holds, rule) in RULES.items():
         if key in given and not holds(conf.value(key)):
-            got = "" if key in SECRET else f", got {given[key]!r}"
+            got = "" if key in SECRET_KEYS else f", got {given[key]!r}"
             yield Error(
                 f"BACKWAVE[{key!r}] must be {rule}{got}.",
                 hint=f"The default is {conf.DEFAULTS[key]!r}.",
@@ -89,9 +94,9 @@ def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
             )
 
 
-def _wrong_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
     if isinstance(thresholds := given.get("THRESHOLDS"), dict):
-        for fault in _threshold_faults(thresholds, "BACKWAVE['THRESHOLDS']", allows_queues=True):
+        for fault in _threshold_errors(thresholds, "BACKWAVE['THRESHOLDS']", allows_queues=True):
             yield Error(
                 fault,
                 hint=f"The keys are: {', '.join(conf.THRESHOLDS)}. "
@@ -100,34 +105,34 @@ def _wrong_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
             )
 
 
-def _threshold_faults(thresholds: Any, path: str, *, allows_queues: bool) -> Iterator[str]:
+def _threshold_errors(thresholds: Any, path: str, *, allows_queues: bool) -> Iterator[str]:
     """Yield a message for each invalid key or value. ``path`` is the dict's location in the settings."""
     if not isinstance(thresholds, dict):
         yield f"{path} must be a dict of thresholds, got {thresholds!r}."
         return
     for name, value in thresholds.items():
         if name == "queues" and allows_queues:
-            yield from _queue_threshold_faults(value, f"{path}['queues']")
+            yield from _queue_threshold_errors(value, f"{path}['queues']")
         elif name not in conf.THRESHOLDS:
             yield f"{path} has the unknown key {name!r}."
         elif not _is_threshold(value):
             yield f"{path}[{name!r}] must be {_DURATION_OR_NONE[1]}, got {value!r}."
 
 
-def _queue_threshold_faults(queues: Any, path: str) -> Iterator[str]:
+def _queue_threshold_errors(queues: Any, path: str) -> Iterator[str]:
     if not isinstance(queues, dict):
         yield f"{path} must be a dict with the thresholds of each queue, got {queues!r}."
         return
     for queue, thresholds in queues.items():
-        yield from _threshold_faults(thresholds, f"{path}[{queue!r}]", allows_queues=False)
+        yield from _threshold_errors(thresholds, f"{path}[{queue!r}]", allows_queues=False)
 
 
-def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_short_retention(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key in ("KEEP_DONE", "KEEP_DEAD", "KEEP_RECEIVED"):
         what = (
             "forget messages that soon" if key == "KEEP_RECEIVED" else "delete jobs that soon after their end"
         )
-        seconds = duration(given.get(key))
+        seconds = seconds_in_range(given.get(key))
         if seconds and seconds < 3600 and not isinstance(given[key], timedelta):
             yield Warning(
                 f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers {what}.",
@@ -137,14 +142,14 @@ def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
             )
 
 
-def is_names(value: Any) -> bool:
+def is_name_list(value: Any) -> bool:
     """Whether a value is a list or tuple of non-empty strings."""
     return isinstance(value, list | tuple) and all(isinstance(name, str) and name for name in value)
 
 
-def are_callables(value: Any) -> bool:
+def is_callable_path_list(value: Any) -> bool:
     """Whether a value is a list of dotted paths to importable callables."""
-    return is_names(value) and all(_is_callable(path) for path in value)
+    return is_name_list(value) and all(_is_callable(path) for path in value)
 
 
 def _is_callable(path: str) -> bool:
@@ -154,27 +159,29 @@ def _is_callable(path: str) -> bool:
         return False
 
 
-def _takes_digest(path: Any) -> bool:
+def _is_alert_function(path: Any) -> bool:
     try:
-        return are_callables([path]) and bool(inspect.signature(import_string(path)).bind("digest"))
+        return is_callable_path_list([path]) and bool(inspect.signature(import_string(path)).bind("digest"))
     except (TypeError, ValueError):
         return False
 
 
 def _is_reaction(_: Any) -> bool:
     try:
-        reactions.for_all()
+        reactions.project_wide_reaction()
     except ImproperlyConfigured:
         return False
     return True
 
 
 def _is_duration(value: Any, least: float = 0.0) -> bool:
-    return bool(duration(value, least=least))
+    return bool(seconds_in_range(value, least=least))
 
 
 def _is_threshold(value: Any) -> bool:
-    return value is None or _is_duration(conf.from_text(value, 0.0) if isinstance(value, str) else value)
+    return value is None or _is_duration(
+        conf.parse_env_string(value, 0.0) if isinstance(value, str) else value
+    )
 
 
 def _is_size(value: Any) -> bool:
@@ -186,7 +193,7 @@ _DURATION_OR_NONE = (
     lambda value: value is None or _is_duration(value),
     "a positive number of seconds, a timedelta, or None",
 )
-_HOOKS = (are_callables, "a list of dotted paths of callables that can be imported")
+_HOOKS = (is_callable_path_list, "a list of dotted paths of callables that can be imported")
 _FLAG = (lambda value: isinstance(value, bool), "True or False")
 _SIZE = (_is_size, "a positive number of bytes")
 
@@ -197,11 +204,13 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         "an alias of DATABASES, or None",
     ),
     "SHARDS": (
-        lambda value: is_names(value) and len(set(value) & set(connections.settings) - {"all"}) == len(value),
+        lambda value: (
+            is_name_list(value) and len(set(value) & set(connections.settings) - {"all"}) == len(value)
+        ),
         'a list of aliases of DATABASES, each once, and none of them "all"',
     ),
     "REQUIRE_SHARD": _FLAG,
-    "MODULES": (is_names, "a list of module names"),
+    "MODULES": (is_name_list, "a list of module names"),
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,
     "ON_DEAD_LETTER": (_is_reaction, "the dotted path of a job without a key that takes a job's id, or None"),
@@ -229,7 +238,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "CELERY_LOW_FIRST": _FLAG,
     "METRICS_TOKEN": (
         lambda value: value is None or conf.metrics_token() is not None,
-        f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
+        f"a secret of at least {conf.MIN_TOKEN_LENGTH} ASCII characters, or None",
     ),
     "THRESHOLDS": (
         lambda value: isinstance(value, dict),  # ``_check_thresholds`` checks its contents
@@ -237,7 +246,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         'and under "queues" such a dict for each queue that differs',
     ),
     "ALERT": (
-        lambda value: value is None or _takes_digest(value),
+        lambda value: value is None or _is_alert_function(value),
         "the dotted path of a function that takes a digest, or None",
     ),
     "SITE_URL": (
@@ -245,7 +254,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         'a scheme and a host, such as "https://shop.example.com", or None',
     ),
     "OTHER_DATABASES": (
-        lambda value: is_names(value) and all(alias in connections.settings for alias in value),
+        lambda value: is_name_list(value) and all(alias in connections.settings for alias in value),
         "a list of aliases of DATABASES",
     ),
 }

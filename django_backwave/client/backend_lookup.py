@@ -15,21 +15,21 @@ if TYPE_CHECKING:
 
 #: The backend alias of a job that names no backend. It resolves to the first BackWave backend in TASKS, or
 #: else to an implicit backend that allows every queue.
-OURS = "(backwave)"
+DEFAULT_BACKEND = "(backwave)"
 
 
-class Marked:
+class BackendMarker:
     """A base class of ``BackWaveBackend``, by which that class and its subclasses are recognised."""
 
 
-def is_ours(backend: object) -> TypeGuard[BackWaveBackend]:
+def is_backwave_backend(backend: object) -> TypeGuard[BackWaveBackend]:
     """Return whether a backend is a ``BackWaveBackend``."""
-    return isinstance(backend, Marked)
+    return isinstance(backend, BackendMarker)
 
 
-def first_of_ours() -> BackWaveBackend:
+def default_backend() -> BackWaveBackend:
     """Return the first BackWave backend in TASKS, or else an implicit backend that allows every queue."""
-    return next(_all_of_ours(), None) or _implicit()
+    return next(_backwave_backends(), None) or _implicit_backend()
 
 
 def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
@@ -39,38 +39,40 @@ def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
     queue, a backend that lists the queue is preferred.
     """
     backend = task.get_backend()
-    own = backend if is_ours(backend) else first_of_ours()
+    own = backend if is_backwave_backend(backend) else default_backend()
     if queue is None or not own.queues or queue in own.queues:
         return own
-    return next((one for one in _all_of_ours() if queue in one.queues), own)
+    return next((one for one in _backwave_backends() if queue in one.queues), own)
 
 
-def by_alias(alias: str) -> BackWaveBackend:
+def backend_by_alias(alias: str) -> BackWaveBackend:
     """Return the BackWave backend with this alias, or the default backend if TASKS no longer has it."""
     if alias in task_backends.settings:
         backend = task_backends[alias]
-        if is_ours(backend):
+        if is_backwave_backend(backend):
             return backend
-    return first_of_ours()
+    return default_backend()
 
 
-def _all_of_ours() -> Iterator[BackWaveBackend]:
+def _backwave_backends() -> Iterator[BackWaveBackend]:
     for alias in task_backends:
-        if _names_ours(task_backends.settings[alias].get("BACKEND", "")):
+        if _is_backwave_path(task_backends.settings[alias].get("BACKEND", "")):
             yield cast("BackWaveBackend", task_backends[alias])
 
 
-def _names_ours(path: str) -> bool:
+def _is_backwave_path(path: str) -> bool:
     if path in ("django_backwave.BackWaveBackend", "django_backwave.backend.BackWaveBackend"):
         return True
     try:
         found = import_string(path)
     except Exception:
         return False  # Django's system check reports the broken path
-    return isinstance(found, type) and issubclass(found, Marked)
+    return isinstance(found, type) and issubclass(found, BackendMarker)
 
 
 @cache
-def _implicit() -> BackWaveBackend:
+def _implicit_backend() -> BackWaveBackend:
     # Imported by its dotted path, in the same way as Django loads the backends in TASKS.
-    return cast("BackWaveBackend", import_string("django_backwave.BackWaveBackend")(OURS, {"QUEUES": []}))
+    return cast(
+        "BackWaveBackend", import_string("django_backwave.BackWaveBackend")(DEFAULT_BACKEND, {"QUEUES": []})
+    )

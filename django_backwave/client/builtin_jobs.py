@@ -6,21 +6,26 @@ from typing import Any
 
 from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, registry
-from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.prepared import of_plain
-from django_backwave.client.receipts import Enqueuing
+from django_backwave.client.prepared import wrap_plain_enqueue
+from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.work import NewJob
 from django_backwave.store.enqueue import enqueue
 
 
-def builtin(name: str, queue: str, **options: Any) -> Callable[[Callable[..., Any]], BackWaveTask]:
+def builtin_job(name: str, queue: str, **options: Any) -> Callable[[Callable[..., Any]], BackWaveTask]:
     """Define a built-in job, whose handler takes the context. The options are not validated or converted."""
 
     def define(function: Callable[..., Any]) -> BackWaveTask:
         task = BackWaveTask.unchecked(
-            func=function, job_name=name, queue_name=queue, backend=OURS, takes_context=True, **options
+            func=function,
+            job_name=name,
+            queue_name=queue,
+            backend=DEFAULT_BACKEND,
+            takes_context=True,
+            **options,
         )
         registry.register_builtin(task)
         return task
@@ -36,14 +41,16 @@ def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
     return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
 
 
-def announce(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> None:
+def record_pending_write(jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, using: str) -> None:
     """Record that jobs are about to be written to a database, in case its reply is lost."""
-    enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
+    enqueuing.before_send(
+        using, lambda: [wrap_plain_enqueue(job, DEFAULT_BACKEND, database=using) for job in jobs]
+    )
 
 
-def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
+def insert(jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, using: str) -> datetime:
     """Insert jobs in the caller's transaction on a database, and return the time of the enqueue."""
-    announce(jobs, enqueuing, using=using)
+    record_pending_write(jobs, enqueuing, using=using)
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)
     return enqueue.insert_many(jobs, using=using)

@@ -4,9 +4,9 @@ from datetime import timedelta
 from typing import Any, Self
 
 from django_backwave.client.name_checks import check_step_word
-from django_backwave.client.payload import shown
-from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
-from django_backwave.core.policy import duration
+from django_backwave.client.payload import short_repr
+from django_backwave.core.bounds import MAX_FAILURES, MAX_SECONDS, MIN_SECONDS
+from django_backwave.core.policy import seconds_in_range
 from django_backwave.exceptions import InvalidJob
 
 
@@ -36,26 +36,28 @@ class Step(str):
     ) -> Self:
         """Raise InvalidJob for a word or an option that is not allowed."""
         step = super().__new__(cls, check_step_word(word, "The word of a Step"))
-        step.timeout = None if timeout is None else duration(timeout, least=SHORTEST, below=LONGEST)
+        step.timeout = (
+            None if timeout is None else seconds_in_range(timeout, least=MIN_SECONDS, below=MAX_SECONDS)
+        )
         if timeout is not None and step.timeout is None:
             raise InvalidJob(
-                f"timeout of the step {word!r} must be from {SHORTEST} to {LONGEST:,} seconds or a "
-                f"timedelta, got {shown(timeout)}."
+                f"timeout of the step {word!r} must be from {MIN_SECONDS} to {MAX_SECONDS:,} seconds or a "
+                f"timedelta, got {short_repr(timeout)}."
             )
-        if max_attempts is not None and not (type(max_attempts) is int and 1 <= max_attempts < MOST_FAILURES):
+        if max_attempts is not None and not (type(max_attempts) is int and 1 <= max_attempts < MAX_FAILURES):
             raise InvalidJob(
-                f"max_attempts of the step {word!r} must be a whole number from 1 to {MOST_FAILURES - 1:,}, "
-                f"got {shown(max_attempts)}."
+                f"max_attempts of the step {word!r} must be a whole number from 1 to {MAX_FAILURES - 1:,}, "
+                f"got {short_repr(max_attempts)}."
             )
         step.max_attempts = max_attempts
         return step
 
 
-def as_steps(value: Any, what: str) -> tuple[str, ...]:
+def parse_steps(value: Any, what: str) -> tuple[str, ...]:
     """Validate the ``steps`` of ``@job``. A Step without options becomes a string. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
         raise InvalidJob(
-            f"{what} must be a list or tuple of step names, got {shown(value)}. "
+            f"{what} must be a list or tuple of step names, got {short_repr(value)}. "
             'For example: ["charge", "ship"].'
         )
     words: dict[str, str] = {}

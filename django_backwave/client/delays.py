@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from django_backwave.base.timestamps import for_users
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.client import datetime_checks, payload
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 
@@ -16,20 +16,20 @@ if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
 
-def checked(task: BackWaveTask, delay: timedelta) -> timedelta | None:
+def check_delay(task: BackWaveTask, delay: timedelta) -> timedelta | None:
     """Validate a timedelta given as ``run_after``. Return None unless it is positive. Raises InvalidJob."""
     what = f"run_after of {task.module_path}"
     if task.json_only:
         raise InvalidJob(
-            f"{what} must be a datetime, got {payload.shown(delay)}, because Django's @task takes no other. "
+            f"{what} must be a datetime, got {payload.short_repr(delay)}, because Django's @task takes no other. "
             "Add the timedelta to django.utils.timezone.now(), or define the function with @job."
         )
-    if delay.total_seconds() > LONGEST:
-        raise InvalidJob(f"{what} must be at most {LONGEST:,} seconds, got {payload.shown(delay)}.")
+    if delay.total_seconds() > MAX_SECONDS:
+        raise InvalidJob(f"{what} must be at most {MAX_SECONDS:,} seconds, got {payload.short_repr(delay)}.")
     return delay if delay > timedelta() else None
 
 
-def due_time_added(
+def apply_delay(
     task: BackWaveTask, jobs: Sequence[NewJob], *, using: str
 ) -> tuple[BackWaveTask, list[NewJob]]:
     """Return copies of a task and its jobs whose ``run_after`` is the database's time plus the delay."""
@@ -41,7 +41,9 @@ def due_time_added(
             f"expires of {task.module_path} must be longer than run_after, because both count from the "
             f"enqueue; got {task.expires:g} and {delay.total_seconds():g} seconds."
         )
-    with transactions.dropping_lost(using):
+    with transactions.closing_lost_connection(using):
         due = clock.read(using) + delay
-    datetime_checks.expiry_of(task.expires, due, task.module_path)
-    return task.with_checked(run_after=for_users(due)), [job._replace(run_after=due) for job in jobs]
+    datetime_checks.normalize_expiry(task.expires, due, task.module_path)
+    return task.with_checked(run_after=to_project_datetime(due)), [
+        job._replace(run_after=due) for job in jobs
+    ]

@@ -16,9 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
 from django_backwave import conf
-from django_backwave.add_ons import CELERY
+from django_backwave.add_ons import CELERY_DISCOVERY_MODULE
 from django_backwave.client import registry
-from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.client.jobs import BackWaveTask, as_backwave_task
 from django_backwave.compat import Task
 from django_backwave.logs import get_logger
 
@@ -28,10 +28,14 @@ logger = get_logger("results")  # discovery logs only when it fails while a resu
 APP_MODULES = ("jobs", "tasks")
 
 #: The modules with the package's own jobs.
-BUILTIN = ("django_backwave.client.outbox", "django_backwave.amqp.sending", "django_backwave.amqp.sequences")
+BUILTIN_JOB_MODULES = (
+    "django_backwave.client.outbox",
+    "django_backwave.amqp.sending",
+    "django_backwave.amqp.sequences",
+)
 
 _lock = threading.RLock()
-_done_for: list[str] | None = None  # the modules that ``discover_once`` last imported
+_discovered_modules: list[str] | None = None  # the modules that ``discover_once`` last imported
 
 
 def discover(*, builtin: bool = True) -> list[str]:
@@ -42,19 +46,19 @@ def discover(*, builtin: bool = True) -> list[str]:
     ``builtin=False`` leaves out the package's own jobs, which import most of the store.
     """
     names = module_names()
-    for name in (*BUILTIN, *names) if builtin else names:
-        _load(name)
+    for name in (*BUILTIN_JOB_MODULES, *names) if builtin else names:
+        _import_job_module(name)
     return names
 
 
 def discover_once() -> None:
     """Run discovery, unless this process has already done so for the same list of modules."""
-    global _done_for
+    global _discovered_modules
     with _lock:
         names = module_names()
-        if names != _done_for:
+        if names != _discovered_modules:
             discover()
-            _done_for = names
+            _discovered_modules = names
 
 
 def discover_if_possible() -> None:
@@ -63,7 +67,7 @@ def discover_if_possible() -> None:
         discover_once()
 
 
-def names_of(name: str) -> frozenset[str]:
+def name_and_aliases(name: str) -> frozenset[str]:
     """Return a job's name and aliases, given any of them, also if its module is not imported yet."""
     if registry.resolve(name) is None:
         discover_if_possible()
@@ -75,7 +79,7 @@ def celery_queues() -> set[str]:
     if conf.has_celery():
         with suppress(ImportError):
             discover_once()
-            return set(import_module(CELERY).queues())
+            return set(import_module(CELERY_DISCOVERY_MODULE).queues())
     return set()
 
 
@@ -84,7 +88,9 @@ def module_names() -> list[str]:
     further = conf.value("MODULES")
     if isinstance(further, str):
         raise ImproperlyConfigured(f'BACKWAVE["MODULES"] must be a list of module names, got {further!r}.')
-    return list(dict.fromkeys([*_app_modules(), *further, *([CELERY] if conf.has_celery() else [])]))
+    return list(
+        dict.fromkeys([*_app_modules(), *further, *([CELERY_DISCOVERY_MODULE] if conf.has_celery() else [])])
+    )
 
 
 def _app_modules() -> Iterator[str]:
@@ -96,22 +102,22 @@ def _app_modules() -> Iterator[str]:
                 yield f"{config.name}.{name}"
 
 
-def _load(name: str) -> None:
+def _import_job_module(name: str) -> None:
     try:
         module = import_module(name)
-        if name == CELERY:
+        if name == CELERY_DISCOVERY_MODULE:
             module.register()  # on every discovery, because newly imported modules may have added tasks
         _register_plain_tasks(module)
     except Exception as error:
         what = f"The module {name!r}, which may define jobs,"
-        if name == CELERY:
+        if name == CELERY_DISCOVERY_MODULE:
             what = f"The Celery app {conf.value('CELERY_APP')!r}"
         raise ImportError(
             f"{what} failed while it was imported: {type(error).__name__}: {error}", name=name
         ) from error
 
 
-def files_at_fault(error: BaseException) -> list[str]:
+def files_in_traceback(error: BaseException) -> list[str]:
     """Return the source files in an error's traceback, and the file of a SyntaxError."""
     files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
     return [*files, error.filename] if isinstance(error, SyntaxError) and error.filename else files
@@ -121,10 +127,10 @@ def _register_plain_tasks(module: ModuleType) -> None:
     """Register tasks defined for other backends, because ``using(backend=...)`` can turn them into jobs."""
     for value in list(vars(module).values()):
         if isinstance(value, Task) and not isinstance(value, BackWaveTask):
-            registry.register(adopt(value))
+            registry.register(as_backwave_task(value))
 
 
-def task_of(name: str) -> BackWaveTask:
+def task_for_name(name: str) -> BackWaveTask:
     """Return the task for a stored job name, or a placeholder task if its handler no longer exists."""
     task = registry.resolve(name)
     if task is None:
@@ -133,10 +139,10 @@ def task_of(name: str) -> BackWaveTask:
         except ImportError:
             logger.warning("action=discover failed; results are read without it", exc_info=True)
         task = registry.resolve(name)
-    return task or BackWaveTask.unchecked(func=_stand_in(name), job_name=name)
+    return task or BackWaveTask.unchecked(func=_placeholder_handler(name), job_name=name)
 
 
-def _stand_in(name: str) -> Callable[..., Any]:
+def _placeholder_handler(name: str) -> Callable[..., Any]:
     def gone(*args: Any, **kwargs: Any) -> None:
         raise LookupError(f"No function here serves the job name {name!r}.")
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from django.db import connection
 
 from django_backwave import mistakes
-from django_backwave.client.jobs import adopt
+from django_backwave.client.jobs import as_backwave_task
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
@@ -30,19 +30,19 @@ def warn(task: AnyTask, job: NewJob, landed: EnqueueResult, found: JobResult) ->
     prefix = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
     if found.state in GIVEN_UP:
         text = (
-            f"{prefix}, which is {found.state.label}. {_remedy(task, job.intent.window, found)} If such a "
+            f"{prefix}, which is {found.state.label}. {_remedy_text(task, job.intent.window, found)} If such a "
             "job should just end, list its error in discard_on."
         )
         mistakes.warn("failed_key", job.name, text, about=found.id)
-    elif other := _other_tenant(job, found):
+    elif other := _other_tenant_warning(job, found):
         mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=found.id)
 
 
-def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
+def _remedy_text(task: AnyTask, window: Window | float, found: JobResult) -> str:
     again = (
         'enqueue it once with on_conflict="new_generation"' if found.cause == "pruned" else "requeue that job"
     )
-    if window is Window.FOREVER and not adopt(task).steps:
+    if window is Window.FOREVER and not as_backwave_task(task).steps:
         return (
             f'To do the work, {again}. With unique_for="unless_failed", such an enqueue makes a new job, '
             "which has new idempotency keys."
@@ -50,7 +50,7 @@ def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
     return f"To do the work, {again}."
 
 
-def _other_tenant(job: NewJob, found: JobResult) -> str:
+def _other_tenant_warning(job: NewJob, found: JobResult) -> str:
     """Return a warning's text if the job's headers name another django-tenants schema, else ""."""
     if job.headers and (schema := getattr(connection, "schema_name", None)):
         rows = Job.objects.using(found.handle._using()).filter(pk=found.id)

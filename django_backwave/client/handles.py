@@ -12,9 +12,9 @@ from django.core.signing import BadSignature, Signer
 
 from django_backwave.client import placement
 from django_backwave.client.backend_lookup import backend_for
-from django_backwave.client.discovery import task_of
-from django_backwave.client.keys import expect_schema_of
-from django_backwave.client.payload import shown
+from django_backwave.client.discovery import task_for_name
+from django_backwave.client.keys import expect_schema_by_name
+from django_backwave.client.payload import short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 
@@ -27,7 +27,7 @@ VERSION = 1
 #: Separates these signatures from all others that the project makes with the same SECRET_KEY.
 SALT = "django_backwave.handle"
 
-_READ: dict[str, Any] = {
+_FIELD_TYPES: dict[str, Any] = {
     "queue": str,
     "key": str | None,
     "generation": int | None,
@@ -37,7 +37,7 @@ _READ: dict[str, Any] = {
 }
 
 
-def restore(self: Any, state: list[Any]) -> None:
+def restore_pickled_state(self: Any, state: list[Any]) -> None:
     """Unpickle a result or a handle. Trailing fields that an older release's pickle lacks are set to None."""
     for each, value in zip(fields(self), chain(state, repeat(None)), strict=False):
         object.__setattr__(self, each.name, value)
@@ -61,7 +61,7 @@ class JobHandle:
     version: int = field(default=VERSION, compare=False)
     database: str | None = field(default=None, compare=False)
 
-    __setstate__ = restore
+    __setstate__ = restore_pickled_state
 
     def __repr__(self) -> str:
         return f"<JobHandle {self}>"
@@ -85,7 +85,9 @@ class JobHandle:
         this release does not know its version.
         """
         if not isinstance(text, str):
-            raise InvalidHandle(f"A handle is read from the string that dumps() returned, got {shown(text)}.")
+            raise InvalidHandle(
+                f"A handle is read from the string that dumps() returned, got {short_repr(text)}."
+            )
         try:
             values = Signer(salt=SALT).unsign_object(text)
         except BadSignature:
@@ -93,19 +95,19 @@ class JobHandle:
                 "This handle's signature is invalid: the string was changed or cut off, or SECRET_KEY has "
                 "changed (SECRET_KEY_FALLBACKS keeps old handles readable)."
             ) from None
-        return cls(**_checked(values))
+        return cls(**_validate_fields(values))
 
     def _using(self) -> str:
         """Return the alias of the job's database, or of the jobs' database if no shard has the job."""
-        return placement.of_job(UUID(self.id), self.database) or jobs_database()
+        return placement.find_job_database(UUID(self.id), self.database) or jobs_database()
 
-    def _arrived(self) -> JobHandle:
+    def _resolve_after_delivery(self) -> JobHandle:
         """For a keyed enqueue through an outbox, return the handle of the job that the key resolved to."""
         if self.key is None or self.generation is not None:
             return self
-        from django_backwave.store.reads.outbox import led_to
+        from django_backwave.store.reads.outbox import resulting_job_id
 
-        return replace(self, id=str(led_to(UUID(self.id), using=self._using())))
+        return replace(self, id=str(resulting_job_id(UUID(self.id), using=self._using())))
 
     def get_result(self) -> JobResult:
         """Return the job's current result.
@@ -114,16 +116,16 @@ class JobHandle:
         ``on_conflict="replace"`` has given it another schema than the handle's, or if this process defines
         the job and does not accept its schema.
         """
-        job_id = placement.located(self._arrived().id, self.database)
-        result = backend_for(task_of(self.name), self.queue).get_result(job_id)
+        job_id = placement.id_with_database(self._resolve_after_delivery().id, self.database)
+        result = backend_for(task_for_name(self.name), self.queue).get_result(job_id)
         if result.schema != self.schema:
             raise SchemaMismatch(
-                f"Job {self} now has the schema {shown(result.schema)}, but this handle has "
-                f"{shown(self.schema)}: the job was replaced. Use the handle of the enqueue that did it.",
+                f"Job {self} now has the schema {short_repr(result.schema)}, but this handle has "
+                f"{short_repr(self.schema)}: the job was replaced. Use the handle of the enqueue that did it.",
                 result.schema,
                 (self.schema,),
             )
-        expect_schema_of(self.name, self.id, result.schema)
+        expect_schema_by_name(self.name, self.id, result.schema)
         return result
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
@@ -144,16 +146,18 @@ class JobHandle:
         return await waits.await_(self, timeout)
 
 
-def _checked(values: Any) -> dict[str, Any]:
+def _validate_fields(values: Any) -> dict[str, Any]:
     """Validate a deserialised handle, which another release may have written, and return its fields."""
     version = values.get("version") if isinstance(values, dict) else None
     if version != VERSION:
         raise InvalidHandle(
-            f"This handle is of version {shown(version)}, and this release reads version {VERSION}: "
+            f"This handle is of version {short_repr(version)}, and this release reads version {VERSION}: "
             "it was written by another release of django-backwave. Read it with that one, or a newer one."
         )
-    found = {name: values.get(name) for name in ("id", *_READ)}
-    if not all(isinstance(found[name], kind) for name, kind in _READ.items()) or not _is_id(found["id"]):
+    found = {name: values.get(name) for name in ("id", *_FIELD_TYPES)}
+    if not all(
+        isinstance(found[name], kind) for name, kind in _FIELD_TYPES.items()
+    ) or not _is_canonical_uuid(found["id"]):
         raise InvalidHandle(
             "This handle has a valid signature, but doesn't describe a job. Use only a string that "
             "dumps() returned."
@@ -161,7 +165,7 @@ def _checked(values: Any) -> dict[str, Any]:
     return found
 
 
-def _is_id(value: Any) -> bool:
+def _is_canonical_uuid(value: Any) -> bool:
     try:
         return bool(str(UUID(value)) == value)
     except (AttributeError, TypeError, ValueError):

@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from django_backwave import conf
-from django_backwave.client.payload import plain_json, shown
+from django_backwave.client.payload import short_repr, to_plain_json
 from django_backwave.compat import AnyTask, Task
 from django_backwave.core.bounds import HEADERS_SIZE
 from django_backwave.core.jsontext import encode_json
@@ -37,15 +37,15 @@ class Hook:
         return self._function(argument)
 
 
-def around() -> tuple[Hook, ...]:
+def around_hooks() -> tuple[Hook, ...]:
     """Return the factories of context managers around each handler, outermost first.
 
     Raises ImproperlyConfigured.
     """
-    return _hooks("AROUND")
+    return _hooks_for_setting("AROUND")
 
 
-def load_shipped() -> None:
+def import_contrib_hooks() -> None:
     """Import only the ``AROUND`` hooks from ``django_backwave.contrib``. A supervisor calls this.
 
     The supervisor needs the Sentry hook, which reports the jobs that were running in a worker that died.
@@ -56,22 +56,22 @@ def load_shipped() -> None:
                 import_string(path)
 
 
-def _hooks(key: str) -> tuple[Hook, ...]:
+def _hooks_for_setting(key: str) -> tuple[Hook, ...]:
     paths = conf.value(key)
     if not paths:
         return ()
     if not isinstance(paths, list | tuple) or not all(isinstance(path, str) for path in paths):
         raise ImproperlyConfigured(f"BACKWAVE[{key!r}] must be a list of dotted paths, got {paths!r}.")
-    return _resolved(key, tuple(paths))
+    return _import_hooks(key, tuple(paths))
 
 
 @lru_cache(maxsize=32)
-def _resolved(key: str, paths: tuple[str, ...]) -> tuple[Hook, ...]:
+def _import_hooks(key: str, paths: tuple[str, ...]) -> tuple[Hook, ...]:
     """Import hooks once per process. The paths are in the cache key, so a changed setting takes effect."""
-    return tuple(Hook(path, _imported(key, path)) for path in paths)
+    return tuple(Hook(path, _import_hook(key, path)) for path in paths)
 
 
-def _imported(key: str, path: str) -> Callable[..., Any]:
+def _import_hook(key: str, path: str) -> Callable[..., Any]:
     try:
         found = import_string(path)
     except ImportError as error:
@@ -92,17 +92,17 @@ def headers_for(task: AnyTask, count: int = 1) -> str | None:
     """
     if (used := queues_used.get()) is not None:
         used.add(task.queue_name)
-    hooks = _hooks("ON_ENQUEUE")
+    hooks = _hooks_for_setting("ON_ENQUEUE")
     if not hooks:
         return None
     batch_size.set(count)
     headers: dict[str, Any] = {}
     for hook in hooks:
-        headers |= _asked(hook, task)
-    return _encoded(headers, task) if headers else None
+        headers |= _call_enqueue_hook(hook, task)
+    return _encode_headers(headers, task) if headers else None
 
 
-def _asked(hook: Hook, task: AnyTask) -> dict[str, Any]:
+def _call_enqueue_hook(hook: Hook, task: AnyTask) -> dict[str, Any]:
     where = f"The hook {hook.path!r} in BACKWAVE['ON_ENQUEUE']"
     try:
         given = hook(task)
@@ -113,15 +113,15 @@ def _asked(hook: Hook, task: AnyTask) -> dict[str, Any]:
     if given is None:
         return {}
     if not isinstance(given, Mapping):
-        raise InvalidJob(f"{where} must return a dict of headers or None, got {shown(given)}.")
+        raise InvalidJob(f"{where} must return a dict of headers or None, got {short_repr(given)}.")
     try:
-        plain: dict[str, Any] = plain_json(given)
+        plain: dict[str, Any] = to_plain_json(given)
     except (TypeError, ValueError) as error:
         raise InvalidJob(f"{where} must return JSON, but gave: {error}.") from None
     return plain
 
 
-def _encoded(headers: dict[str, Any], task: AnyTask) -> str:
+def _encode_headers(headers: dict[str, Any], task: AnyTask) -> str:
     text = encode_json(headers)
     size = len(text.encode())
     if size > HEADERS_SIZE:
@@ -129,25 +129,25 @@ def _encoded(headers: dict[str, Any], task: AnyTask) -> str:
         largest = max(sizes, key=sizes.__getitem__)
         raise InvalidJob(
             f"The headers of {task.module_path} are {size:,} bytes of JSON, more than {HEADERS_SIZE:,}; the "
-            f"longest is {shown(largest)}. They come from the hooks in BACKWAVE['ON_ENQUEUE']: "
-            f"{', '.join(hook.path for hook in _hooks('ON_ENQUEUE'))}."
+            f"longest is {short_repr(largest)}. They come from the hooks in BACKWAVE['ON_ENQUEUE']: "
+            f"{', '.join(hook.path for hook in _hooks_for_setting('ON_ENQUEUE'))}."
         )
     return text
 
 
-def made(hook: Hook, context: JobContext) -> Any:
+def call_around_hook(hook: Hook, context: JobContext) -> Any:
     """Return the context manager that an ``AROUND`` hook makes for an attempt."""
-    with noting(hook):
+    with annotate_hook_errors(hook):
         manager = hook(context)
     if not (hasattr(manager, "__enter__") or hasattr(manager, "__aenter__")):
         raise TypeError(
             f"The hook {hook.path!r} in BACKWAVE['AROUND'] must return a context manager, "
-            f"got {shown(manager)}."
+            f"got {short_repr(manager)}."
         )
     return manager
 
 
-def refuse_asynchronous(manager: Any, hook: Hook) -> None:
+def require_sync_manager(manager: Any, hook: Hook) -> None:
     """Raise TypeError if a context manager supports only ``async with``."""
     if not hasattr(manager, "__enter__"):
         raise TypeError(
@@ -157,7 +157,7 @@ def refuse_asynchronous(manager: Any, hook: Hook) -> None:
 
 
 @contextmanager
-def noting(hook: Hook) -> Iterator[None]:
+def annotate_hook_errors(hook: Hook) -> Iterator[None]:
     """Add a note to any exception in the block, which names the hook and says the handler had not started."""
     try:
         yield

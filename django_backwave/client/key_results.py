@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django_backwave.client import placement, results
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.compat import AnyTask
 from django_backwave.core.keys import Admission
 from django_backwave.core.states import JobState
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from django_backwave.store.enqueue.unique.result import EnqueueResult, Refused
 
 #: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
-WRITTEN = (Admission.NEW, Admission.REPLACE)
+WRITING_ADMISSIONS = (Admission.NEW, Admission.REPLACE)
 
 #: For error messages: the condition that each ``on_conflict`` requires of the existing generation.
-_ADMITTED = {"new_generation": "is settled", "replace": "has never started"}
+_CONDITIONS = {"new_generation": "is settled", "replace": "has never started"}
 
 
-def results_of(
+def build_results(
     backend: BackWaveBackend,
     task: AnyTask,
     new: Sequence[NewJob],
@@ -46,35 +46,35 @@ def results_of(
     # A later call of the same batch may have replaced a new job.
     existing = {outcome.job_id for outcome in landed if read or outcome.admission is not Admission.NEW}
     # A single enqueue has usually read its job's row already.
-    rows = lookups.records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
+    rows = lookups.build_records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
     if existing - rows.keys():
-        rows = lookups.find_all(existing, using=using)
+        rows = lookups.find_records(existing, using=using)
     found = []
     for job, outcome in zip(new, landed, strict=True):
         created = outcome.admission is Admission.NEW
         if outcome.key is not None and job.intent is not None:
             job = job._replace(intent=job.intent._replace(key=outcome.key))
         if outcome.job_id in rows:
-            found.append(results.of_row(rows[outcome.job_id], backend, created=created))
+            found.append(results.from_row(rows[outcome.job_id], backend, created=created))
         elif created and not read:
             own = job._replace(generation=outcome.generation)
             found.append(
                 results.Enqueued(task, [own], outcome.enqueued_at, backend=backend.alias, using=using)[0]
             )
         else:
-            if outcome.settled_as is None and pruned_outcomes.succeeded([outcome.job_id], using=using):
+            if outcome.settled_as is None and pruned_outcomes.find_succeeded([outcome.job_id], using=using):
                 outcome = outcome._replace(settled_as=JobState.SUCCEEDED)
-            found.append(results.of_pruned(job, outcome, backend=backend.alias, using=using))
-        results.give_receipt(found[-1], receipt)
+            found.append(results.from_pruned_job(job, outcome, backend=backend.alias, using=using))
+        results.attach_receipt(found[-1], receipt)
     return found
 
 
-def conflict(
+def conflict_error(
     backend: BackWaveBackend, task: AnyTask, new: Sequence[NewJob], refused: Refused, *, using: str
 ) -> KeyConflict:
     """Build the exception that explains why a key refused an enqueue."""
     job, landed = new[refused.number], refused.landed
-    where = f"Key {shown(job.key)} of queue {job.queue!r}"
+    where = f"Key {short_repr(job.key)} of queue {job.queue!r}"
     asked = "" if job.intent is None else job.intent.on_conflict.value
     if refused.earlier is not None:
         kind = KeyBusy if landed.admission is Admission.BUSY else DuplicateKey
@@ -82,7 +82,7 @@ def conflict(
             f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
         )
         return kind(f"{where} {message} Nothing was enqueued.", None)
-    [result] = results_of(backend, task, [job], [landed], using=using)
+    [result] = build_results(backend, task, [job], [landed], using=using)
     if landed.admission is Admission.TAKEN:
         return DuplicateKey(
             f"{where} is already used by jobs named {landed.name!r}, so {job.name!r} can't use it. Choose "
@@ -98,7 +98,7 @@ def conflict(
         )
     if landed.admission is Admission.BUSY:
         return KeyBusy(
-            f"{there}. on_conflict={asked!r} needs one that {_ADMITTED[asked]}. error.result is that job.",
+            f"{there}. on_conflict={asked!r} needs one that {_CONDITIONS[asked]}. error.result is that job.",
             result,
         )
     return DuplicateKey(
@@ -108,13 +108,13 @@ def conflict(
     )
 
 
-def busy(backend: BackWaveBackend, job_id: str, *, using: str) -> KeyBusy:
+def key_busy_error(backend: BackWaveBackend, job_id: str, *, using: str) -> KeyBusy:
     """Build the KeyBusy error for a refused requeue. Raises TaskResultDoesNotExist if the job was pruned."""
-    job = backend.get_result(placement.located(job_id, using))
-    row = generations.unfinished(job.task.queue_name, job.key or "", using=using)
-    other = job if row is None else backend.get_result(placement.located(str(row.pk), using))
+    job = backend.get_result(placement.id_with_database(job_id, using))
+    row = generations.newest_unfinished(job.task.queue_name, job.key or "", using=using)
+    other = job if row is None else backend.get_result(placement.id_with_database(str(row.pk), using))
     return KeyBusy(
-        f"Job {job.id} is generation {job.generation} of key {shown(job.key)} of queue "
+        f"Job {job.id} is generation {job.generation} of key {short_repr(job.key)} of queue "
         f"{job.task.queue_name!r}, and generation {other.generation} of it is {other.state.label}. Wait "
         "for that one, or cancel it, before you requeue another.",
         other,

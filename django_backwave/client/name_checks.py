@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from django_backwave.client.payload import checked_string, logger, shown
+from django_backwave.client.payload import check_string, logger, short_repr
 from django_backwave.core.bounds import (
     KEY_LENGTH,
     MARK_LENGTH,
@@ -12,40 +12,44 @@ from django_backwave.core.bounds import (
     SCHEMA_LENGTH,
 )
 from django_backwave.core.steps import STEP_LENGTH
-from django_backwave.core.user_input import is_plain_queue, text_in
+from django_backwave.core.user_input import as_plain_string, is_plain_queue
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.logs import warn_once
 
 
 def check_name(name: Any, where: str) -> str:
     """Validate and return a job name. Raises InvalidJob."""
-    return checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
+    return check_short_string(
+        name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...)."
+    )
 
 
 def check_done(done: object) -> bool | None:
     """Validate the ``done`` of a discard. A truthy string such as "no" must not let the children run."""
     if done is None or isinstance(done, bool):
         return done
-    raise InvalidJob(f"done must be True, False or None, got {shown(done)}. Put any text into note.")
+    raise InvalidJob(f"done must be True, False or None, got {short_repr(done)}. Put any text into note.")
 
 
 def check_note(note: Any) -> str:
     """Validate and return an operator's note. Raises InvalidJob."""
     remedy = "Write a sentence, or name a ticket."
-    return "" if note is None or note == "" else checked_word(note, "The note", NOTE_LENGTH, remedy)
+    return "" if note is None or note == "" else check_short_string(note, "The note", NOTE_LENGTH, remedy)
 
 
-def check_mark(name: Any) -> str:
+def check_mark_name(name: Any) -> str:
     """Validate and return the name given to ``context.once()``. Raises InvalidJob."""
-    return checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
+    return check_short_string(
+        name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word."
+    )
 
 
 def check_step_word(word: Any, what: str) -> str:
     """Validate and return an entry of ``@job(steps=...)``. Raises InvalidJob."""
-    text = checked_word(word, what, STEP_LENGTH, 'For example: "approved".')
+    text = check_short_string(word, what, STEP_LENGTH, 'For example: "approved".')
     if ":" in text or "/" in text:
         raise InvalidJob(
-            f"{what} must have neither a colon nor a slash, got {shown(word)}. Write the word alone: only "
+            f"{what} must have neither a colon nor a slash, got {short_repr(word)}. Write the word alone: only "
             'the handler adds a suffix, as in "mail:7".'
         )
     return text
@@ -54,7 +58,7 @@ def check_step_word(word: Any, what: str) -> str:
 def check_step_name(name: Any, what: str) -> str:
     """Validate and return a step's full name, which may have a suffix. Raises InvalidStep."""
     try:
-        text = checked_word(name, f"The name of {what}", STEP_LENGTH, 'For example: "mail:1".')
+        text = check_short_string(name, f"The name of {what}", STEP_LENGTH, 'For example: "mail:1".')
     except InvalidJob as error:
         raise InvalidStep(str(error)) from None
     if "/" in text:
@@ -65,20 +69,20 @@ def check_step_name(name: Any, what: str) -> str:
 def check_key(key: Any, what: str) -> str:
     """Validate and return a unique key. Raises InvalidJob."""
     remedy = "If it is too long, hash it in a key function."
-    return checked_word(key, what, KEY_LENGTH, remedy)
+    return check_short_string(key, what, KEY_LENGTH, remedy)
 
 
 def check_schema(name: Any, what: str) -> str:
     """Validate and return a schema name. Raises InvalidJob."""
-    return checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
+    return check_short_string(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
 
 
 def check_queue(name: Any, where: str) -> str:
     """Validate and return a queue name. Raises InvalidJob."""
-    return checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
+    return check_short_string(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
 
 
-def check_new_queue(name: Any, where: str) -> str:
+def check_queue_and_warn(name: Any, where: str) -> str:
     """Validate a queue name, and warn if it has characters that ``--queue`` would split at or trim."""
     queue = check_queue(name, where)
     if not is_plain_queue(queue):
@@ -92,15 +96,15 @@ def check_new_queue(name: Any, where: str) -> str:
     return queue
 
 
-def checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
+def check_short_string(value: Any, what: str, longest: int, remedy: str) -> str:
     """Return a value as a plain string of 1 to ``longest`` storable characters, or raise InvalidJob."""
     if not issubclass(type(value), str):
-        raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
+        raise InvalidJob(f"{what} must be a string, got {short_repr(value)}. {remedy}")
     if not 0 < len(value) <= longest:
         raise InvalidJob(
-            f"{what} must have 1 to {longest} characters, got {len(value)}: {shown(value)}. {remedy}"
+            f"{what} must have 1 to {longest} characters, got {len(value)}: {short_repr(value)}. {remedy}"
         )
     try:
-        return checked_string(text_in(value))
+        return check_string(as_plain_string(value))
     except ValueError as error:
         raise InvalidJob(f"{what} must be plain text, got: {error}. {remedy}") from None

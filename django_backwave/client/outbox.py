@@ -12,18 +12,18 @@ from typing import NoReturn
 from django.db import connections
 
 from django_backwave import conf, mistakes, shards
-from django_backwave.base.ids import made_at
+from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.timestamps import to_utc
 from django_backwave.client import results
-from django_backwave.client.backend_lookup import OURS
-from django_backwave.client.builtin_jobs import builtin, insert, new_job
+from django_backwave.client.backend_lookup import DEFAULT_BACKEND
+from django_backwave.client.builtin_jobs import builtin_job, insert, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.client.prepared import PreparedEnqueue, of_plain
-from django_backwave.client.receipts import Enqueuing
+from django_backwave.client.prepared import PreparedEnqueue, wrap_plain_enqueue
+from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.compat import AnyTask
 from django_backwave.conf import job_databases, usual_database
-from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_after
-from django_backwave.core.keys import Call, OnConflict
+from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_seconds
+from django_backwave.core.keys import OnConflict, OutboxCall
 from django_backwave.core.latches import Parent, ParentInShard
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
@@ -38,12 +38,12 @@ from django_backwave.exceptions import (
 )
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import is_outage, one_line
+from django_backwave.store.database.errors import is_outage, one_line_message
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.transactions import dropping_lost, will_write
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.transactions import closing_lost_connection, take_sqlite_write_lock
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.enqueue import outbox as store
-from django_backwave.store.enqueue.enqueue import refuse_never_due
+from django_backwave.store.enqueue.enqueue import refuse_expiry_before_due
 from django_backwave.store.latches import find_shard
 from django_backwave.store.reads import outbox
 
@@ -54,11 +54,11 @@ logger = get_logger("worker")
 DELIVERABLE_FOR = timedelta(days=7)
 
 #: The maximum delay between two delivery attempts while the jobs' database is unreachable.
-LONGEST_SNOOZE = 60.0
+MAX_SNOOZE_SECONDS = 60.0
 
 
 def enqueue(
-    task: AnyTask, jobs: Sequence[NewJob], enqueuing: Enqueuing, *, backend: str, using: str, to: str
+    task: AnyTask, jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, backend: str, using: str, to: str
 ) -> results.Enqueued:
     """Write jobs to the outbox of a database, and return the results that they will have."""
     intent = jobs[0].intent
@@ -74,33 +74,37 @@ def enqueue(
             f"{jobs[0].name} goes through the outbox {using!r}, in which monitoring, why() and wait() don't "
             f'look, so a stuck delivery would go unnoticed. Add {using!r} to BACKWAVE["OTHER_DATABASES"].',
         )
-    at = made_at(jobs[0].id)
-    refuse_never_due(jobs, at)
-    with dropping_lost(using):
+    at = timestamp_of_id(jobs[0].id)
+    refuse_expiry_before_due(jobs, at)
+    with closing_lost_connection(using):
         if jobs[0].after:
-            will_write(using)
-        outstanding = outbox.outstanding([each.id for each in jobs[0].after], using=using)
+            take_sqlite_write_lock(using)
+        outstanding = outbox.outstanding_deliveries([each.id for each in jobs[0].after], using=using)
     without_shard = [each.id for each in jobs[0].after if not isinstance(each, ParentInShard)]
-    find_shard.refuse(jobs[0].name, without_shard, using=to)
+    find_shard.refuse_parents_in_other_shards(jobs[0].name, without_shard, using=to)
     after = tuple(map(Parent, outstanding))
-    deliveries = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
+    deliveries = [_build_delivery(job, at, backend, after, shards.alias_if_sharded(to)) for job in jobs]
     if intent or after:
-        enqueuing.sends(using, lambda: [of_plain(each, OURS, database=using) for each in deliveries])
-        written_at = store.insert(deliveries, jobs, using=using)
+        enqueuing.before_send(
+            using, lambda: [wrap_plain_enqueue(each, DEFAULT_BACKEND, database=using) for each in deliveries]
+        )
+        written_at = store.insert_deliveries(deliveries, jobs, using=using)
     else:
         written_at = insert(deliveries, enqueuing, using=using)
     receipt = enqueuing.receipt(jobs[0].id)
     return results.Enqueued(task, jobs, written_at, backend=backend, receipt=receipt, using=to)
 
 
-def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...], to: str | None) -> NewJob:
+def _build_delivery(
+    job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...], to: str | None
+) -> NewJob:
     """Build a job's delivery. It waits for its parents' deliveries to succeed, whatever ``if_failed`` is."""
     job = job._replace(expires=job.expires_at(at))  # a relative expiry would count from the delivery
     prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR, database=to)
     return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
 
 
-@builtin(DELIVER, OUTBOX, give_up_on=(InvalidJob, KeyConflict, OperationMismatch))
+@builtin_job(DELIVER, OUTBOX, give_up_on=(InvalidJob, KeyConflict, OperationMismatch))
 def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared = PreparedEnqueue.loads(text)
@@ -112,11 +116,11 @@ def deliver(context: JobContext, text: str) -> str:
         )
     _wait_for_parents(prepared, context.database)
     try:
-        with unless_silent(home):  # otherwise hanging deliveries could fill all of this worker's slots
-            if outbox.carrier(prepared.job.id, using=home) is not None:
+        with fail_if_unresponsive(home):  # otherwise hanging deliveries could fill all of this worker's slots
+            if outbox.find_delivery(prepared.job.id, using=home) is not None:
                 raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
             with shards.in_database(home):  # for the receivers of task_enqueued
-                result = replace(prepared, job=_arriving(prepared, context, home)).enqueue()
+                result = replace(prepared, job=_job_to_deliver(prepared, context, home)).enqueue()
     except OperationExpired as error:
         raise GiveUp(
             f"{prepared.job_name} was not delivered by {prepared.until:%Y-%m-%d %H:%M} UTC. Enqueue it "
@@ -124,7 +128,7 @@ def deliver(context: JobContext, text: str) -> str:
         ) from error
     except Exception as error:
         if isinstance(error, EnqueueOutcomeUnknown) or is_outage(error):
-            _put_off(context, home, error)
+            _snooze_delivery(context, home, error)
         raise
     failpoint("deliver: enqueued")
     return result.id
@@ -136,19 +140,19 @@ def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
     A latch normally ensures that. There is none if release 0.2.0 wrote this delivery, or if the parent's
     delivery was not yet visible when this one was written.
     """
-    outstanding = outbox.outstanding([each.id for each in prepared.job.after], using=using)
+    outstanding = outbox.outstanding_deliveries([each.id for each in prepared.job.after], using=using)
     if not outstanding or clock.read(using) > prepared.until:
         return
     for id, state in outstanding.items():
         if state is JobState.CANCELLED:
             raise GiveUp(f"The delivery of its parent {id} was cancelled. Requeue that one, and then this.")
-    raise Snooze(LONGEST_SNOOZE if any(state.is_terminal for state in outstanding.values()) else 1)
+    raise Snooze(MAX_SNOOZE_SECONDS if any(state.is_terminal for state in outstanding.values()) else 1)
 
 
-def _arriving(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJob:
+def _job_to_deliver(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJob:
     """Return the job to enqueue, with its parents' final ids and the time of the original call."""
     job = prepared.job
-    ids = outbox.all_led_to([each.id for each in job.after], using=home)
+    ids = outbox.resulting_job_ids([each.id for each in job.after], using=home)
     job = job._replace(after=tuple(each._replace(id=ids[each.id]) for each in job.after))
     if job.intent is None:
         return job
@@ -156,12 +160,14 @@ def _arriving(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJ
     # clock first means that any error makes the call seem later, never earlier.
     at = to_utc(context._claimed.enqueued_at)
     age = clock.read(context.database) - at
-    call = Call(at, job.id, here=clock.read(home) - age, until=prepared.until)
+    call = OutboxCall(at, job.id, here=clock.read(home) - age, until=prepared.until)
     return job._replace(intent=job.intent._replace(call=call))
 
 
-def _put_off(context: JobContext, home: str, error: Exception) -> NoReturn:
+def _snooze_delivery(context: JobContext, home: str, error: Exception) -> NoReturn:
     line = "action=delivery_put_off job=%s database=%s error=%s: %s"
-    logger.warning(line, context.job_id, home, type(error).__name__, one_line(error))
+    logger.warning(line, context.job_id, home, type(error).__name__, one_line_message(error))
     connections[home].close()  # after a failover, the connection may still point to the old server
-    raise Snooze(snooze_after(context.attempt, longest=LONGEST_SNOOZE, jitter=clock.chance())) from error
+    raise Snooze(
+        snooze_seconds(context.attempt, longest=MAX_SNOOZE_SECONDS, jitter=clock.random_fraction())
+    ) from error

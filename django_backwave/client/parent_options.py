@@ -7,28 +7,30 @@ from itertools import islice
 from typing import Any
 from uuid import UUID
 
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.compat import Task
-from django_backwave.core.bounds import MOST_PAIRS, MOST_PARENTS
-from django_backwave.core.latches import IfFailed, Parent, placed
+from django_backwave.core.bounds import MAX_PAIRS, MAX_PARENTS
+from django_backwave.core.latches import IfFailed, Parent, with_shard
 from django_backwave.exceptions import InvalidJob
 
 
-def as_parents(value: Any, what: str) -> tuple[Parent, ...]:
+def parse_parents(value: Any, what: str) -> tuple[Parent, ...]:
     """Validate ``after``, and return its jobs without duplicates. Raises InvalidJob."""
     if hasattr(value, "as_parents"):  # the return value of enqueue_many; this avoids building each result
         value = value.as_parents()
     is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
-    given = list(islice(value, MOST_PARENTS + 1)) if is_many else [value]
-    if len(given) > MOST_PARENTS:
+    given = list(islice(value, MAX_PARENTS + 1)) if is_many else [value]
+    if len(given) > MAX_PARENTS:
         raise InvalidJob(
-            f"{what} takes {MOST_PARENTS:,} jobs at most, and got more. Let jobs in between wait for a part "
+            f"{what} takes {MAX_PARENTS:,} jobs at most, and got more. Let jobs in between wait for a part "
             "of them each."
         )
-    return tuple({parent.id: parent for parent in (_parent(each, value, what) for each in given)}.values())
+    return tuple(
+        {parent.id: parent for parent in (_parse_parent(each, value, what) for each in given)}.values()
+    )
 
 
-def _parent(given: Any, whole: Any, what: str) -> Parent:
+def _parse_parent(given: Any, whole: Any, what: str) -> Parent:
     if isinstance(given, Parent):
         return given
     with suppress(AttributeError, TypeError, ValueError):
@@ -36,14 +38,14 @@ def _parent(given: Any, whole: Any, what: str) -> Parent:
             return Parent(UUID(str(given).strip()))
         job = getattr(given, "handle", given)
         parent = Parent(UUID(str(job.id)), *((job.queue, job.key) if job.key else ()))
-        return placed(parent, getattr(job, "database", None))
+        return with_shard(parent, getattr(job, "database", None))
     raise InvalidJob(
-        f"{what} takes results, handles or ids of this package's jobs, got {shown(given)}. "
-        + _advice(given, whole)
+        f"{what} takes results, handles or ids of this package's jobs, got {short_repr(given)}. "
+        + _advice_for_invalid_parent(given, whole)
     )
 
 
-def _advice(given: Any, whole: Any) -> str:
+def _advice_for_invalid_parent(given: Any, whole: Any) -> str:
     if isinstance(whole, Mapping) or isinstance(given, Mapping):
         return "Of a dict, pass the values: after=results.values()."
     match given:
@@ -60,18 +62,20 @@ def _advice(given: Any, whole: Any) -> str:
     return "Pass what enqueue() returned."
 
 
-def as_if_failed(value: Any, what: str) -> IfFailed:
+def parse_if_failed(value: Any, what: str) -> IfFailed:
     """Validate and return the ``if_failed`` option. Raises InvalidJob."""
     try:
         return IfFailed(value)
     except ValueError:
-        raise InvalidJob(f"{what} must be 'wait', 'cancel' or 'run_anyway', got {shown(value)}.") from None
+        raise InvalidJob(
+            f"{what} must be 'wait', 'cancel' or 'run_anyway', got {short_repr(value)}."
+        ) from None
 
 
-def check_pairs(children: int, parents: int) -> None:
+def check_latch_count(children: int, parents: int) -> None:
     """Raise InvalidJob if one call would write too many latches. With a single parent there is no limit."""
-    if parents > 1 and children * parents > MOST_PAIRS:
+    if parents > 1 and children * parents > MAX_PAIRS:
         raise InvalidJob(
             f"{children:,} jobs after {parents:,} others are {children * parents:,} pairs, and one call "
-            f"writes {MOST_PAIRS:,} at most. Enqueue one job after the {parents:,}, and the others after it."
+            f"writes {MAX_PAIRS:,} at most. Enqueue one job after the {parents:,}, and the others after it."
         )

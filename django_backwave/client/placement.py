@@ -13,11 +13,11 @@ from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.transactions import calling_back, will_write
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.transactions import aliases_running_callbacks, take_sqlite_write_lock
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
 #: Ids per statement.
-BATCH = 500
+BATCH_SIZE = 500
 
 
 class Located(str):
@@ -27,7 +27,7 @@ class Located(str):
     database: str
 
 
-def located(job_id: str, database: str | None) -> str:
+def id_with_database(job_id: str, database: str | None) -> str:
     """Attach a database alias to a job id. Without an alias, return the id unchanged."""
     if database is None:
         return job_id
@@ -36,68 +36,70 @@ def located(job_id: str, database: str | None) -> str:
     return text
 
 
-def for_enqueue(task: object) -> str:
+def database_for_enqueue(task: object) -> str:
     """Return the database of a task's jobs. Raises InvalidShard or ForeignTransaction."""
     if (named := getattr(task, "database", None)) is not None:
-        return shards.checked(named, "using(database=)")
+        return shards.check_alias(named, "using(database=)")
     if (outbox := getattr(task, "outbox", None)) is None:
-        return for_write()
+        return database_for_write()
     if outbox in conf.shards():  # otherwise a view and a handler would choose different databases
         raise InvalidShard(f"The outbox {outbox!r} is a shard, so say where the job goes: add database=....")
-    return _home()  # an open transaction belongs to the outbox, so it implies no shard
+    return _fallback_database()  # an open transaction belongs to the outbox, so it implies no shard
 
 
-def for_write() -> str:
+def database_for_write() -> str:
     """Return the shard that the caller is working on, else the jobs' database."""
     if not conf.shards():
         return conf.named_database() or conf.usual_database()
-    return implied() or _home()
+    return implied_shard() or _fallback_database()
 
 
-def for_name(what: str, otherwise: str | None = None) -> str:
+def database_for_name(what: str, otherwise: str | None = None) -> str:
     """Return the shard for a lookup by name or key. Raises InvalidShard instead of guessing the shard."""
     if not conf.shards():
         return conf.jobs_database()
-    chosen = implied() or (_home() if conf.served or conf.routed_shard() else otherwise)
-    return chosen or _refuse_unnamed(what)
+    chosen = implied_shard() or (
+        _fallback_database() if conf.worker_shard or conf.routed_shard() else otherwise
+    )
+    return chosen or _raise_shard_required(what)
 
 
-def for_operation(using: str | None, what: str) -> str:
+def database_for_operation(using: str | None, what: str) -> str:
     """Return the database for an operation without job ids. With shards, the caller must name one.
 
     The operation reads before it writes, so on SQLite the caller's transaction takes the write lock here.
     """
     if using is None and conf.shards() and not conf.named_database():
-        _refuse_unnamed(what)
+        _raise_shard_required(what)
     using = using or conf.jobs_database()
-    will_write(using)
+    take_sqlite_write_lock(using)
     return using
 
 
-def _refuse_unnamed(what: str) -> NoReturn:
+def _raise_shard_required(what: str) -> NoReturn:
     raise InvalidShard(
         f"{what} works in one shard, and none is named. Call it inside `with on_shard(alias):`, for one or "
         f"each of {', '.join(map(repr, conf.job_databases()))}."
     )
 
 
-def _home() -> str:
+def _fallback_database() -> str:
     if not conf.named_database() and (routed := conf.routed_shard()):
-        return shards.checked(routed, "A router that sends jobs somewhere")
+        return shards.check_alias(routed, "A router that sends jobs somewhere")
     return conf.jobs_database()
 
 
-def implied() -> str | None:
+def implied_shard() -> str | None:
     """Return the shard implied by ``on_shard()``, the open transaction, or a running ``on_commit`` hook."""
-    if chosen := conf.chosen.get():
+    if chosen := conf.block_database.get():
         return chosen
     aliases, known = conf.shards(), connections.all(initialized_only=True)
     in_transaction = [each.alias for each in known if caller_has_transaction(each) and each.alias in aliases]
-    committed = next((alias for alias in calling_back() if alias in aliases), None)
+    committed = next((alias for alias in aliases_running_callbacks() if alias in aliases), None)
     candidates = list(dict.fromkeys([*in_transaction, *filter(None, [committed])]))
     if len(candidates) < 2:
         return next(iter(candidates), None)
-    if committed is None and (own := conf.served or conf.routed_shard()) in in_transaction:
+    if committed is None and (own := conf.worker_shard or conf.routed_shard()) in in_transaction:
         return own
     if conf.value("ALLOW_SEPARATE_TRANSACTION"):
         return committed
@@ -110,7 +112,9 @@ def implied() -> str | None:
 
 def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
     """Raise InvalidShard for an instance that the handler would save over another row in its own shard."""
-    from django_backwave.store.database.aliases import address_of  # this module may load before the models
+    from django_backwave.store.database.aliases import (
+        database_identity,  # this module may load before the models
+    )
 
     # Any other alias may be a replica, whose instances are correctly saved to a different database.
     writable = {*conf.job_databases(), DEFAULT_DB_ALIAS} - {using}
@@ -119,54 +123,60 @@ def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
             continue
         with shards.in_database(using):
             saved_to = router.db_for_write(type(row), instance=row)
-        if {own, saved_to} & set(conf.shards()) and address_of(saved_to) != address_of(own):
+        if {own, saved_to} & set(conf.shards()) and database_identity(saved_to) != database_identity(own):
             raise InvalidShard(
                 f"This {row._meta.label} is from the database {own!r}, but the job goes to {using!r}, where "
                 f"save() would write it to {saved_to!r}. Pass its values, or enqueue in {own!r}."
             )
 
 
-def searched() -> list[str]:
+def databases_to_search() -> list[str]:
     """Return the databases in which a job may be, the likeliest first."""
     home = conf.jobs_database()
     return list(dict.fromkeys([home, *conf.job_databases()])) if conf.shards() else [home]
 
 
-def in_view() -> list[str]:
+def databases_for_tests() -> list[str]:
     """Return the databases that test helpers work on: the one set by ``on_shard()``, or else all."""
-    return [alias] if (alias := conf.chosen.get()) else searched()
+    return [alias] if (alias := conf.block_database.get()) else databases_to_search()
 
 
-def of_job(job_id: UUID, remembered: object = None) -> str | None:
+def find_job_database(job_id: UUID, remembered: object = None) -> str | None:
     """Return the database that has a job, or will receive it from an outbox. None if it is not found.
 
     ``remembered`` is the ``database`` of the job's result or handle.
     """
     if not conf.shards():
         return conf.jobs_database()
-    known = shards.known(remembered) if isinstance(remembered, str) else None
-    return known or next(iter(of_jobs([job_id])), None) or _delivered_to(job_id)
+    known = shards.alias_if_sharded(remembered) if isinstance(remembered, str) else None
+    return known or next(iter(group_by_database([job_id])), None) or _find_delivery_target(job_id)
 
 
-def _delivered_to(job_id: UUID) -> str | None:
+def _find_delivery_target(job_id: UUID) -> str | None:
     """Return the target of the job's delivery, so that callers don't mistake the delivery for the job."""
     from django_backwave.store.latches import find_shard  # this module may load before the models
 
-    return next((shards.known(there) for _, there in find_shard.find([job_id], searched())), None)
+    return next(
+        (
+            shards.alias_if_sharded(there)
+            for _, there in find_shard.locate_jobs([job_id], databases_to_search())
+        ),
+        None,
+    )
 
 
-def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
+def group_by_database(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
     """Group job ids by the database that has them. The search stops once all are found.
 
     If a job is not found and a shard is unreachable, that shard's error is raised: the job may be there.
     """
     found: dict[str, list[UUID]] = {}
     remaining, errors = list(dict.fromkeys(job_ids)), list[Exception]()
-    for alias in searched():
+    for alias in databases_to_search():
         if not remaining:
             break
         try:
-            present = _those_in(alias, remaining)
+            present = _existing_job_ids(alias, remaining)
         except (DatabaseError, InterfaceError) as error:
             error.add_note(f"While looking for the job {remaining[0]} in the database {alias!r}.")
             if caller_has_transaction(connections[alias]):  # the caller must learn that it is broken
@@ -181,10 +191,10 @@ def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
     return found
 
 
-def _those_in(alias: str, job_ids: list[UUID]) -> set[UUID]:
+def _existing_job_ids(alias: str, job_ids: list[UUID]) -> set[UUID]:
     from django_backwave.models import Job  # this module may load before the models
 
     # Exclude deliveries in an outbox, because they have the same id as the job that they deliver.
     jobs = Job.objects.using(alias).exclude(name=DELIVER).values_list("pk", flat=True)
-    with nullcontext() if caller_has_transaction(connections[alias]) else unless_silent(alias):
-        return {id for batch in batched(job_ids, BATCH) for id in jobs.filter(pk__in=batch)}
+    with nullcontext() if caller_has_transaction(connections[alias]) else fail_if_unresponsive(alias):
+        return {id for batch in batched(job_ids, BATCH_SIZE) for id in jobs.filter(pk__in=batch)}

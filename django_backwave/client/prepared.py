@@ -11,21 +11,21 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 
 from django_backwave import conf
-from django_backwave.base.ids import made_at
-from django_backwave.base.timestamps import for_users
-from django_backwave.client.backend_lookup import by_alias
-from django_backwave.client.payload import shown
-from django_backwave.client.receipts import in_thread
+from django_backwave.base.ids import timestamp_of_id
+from django_backwave.base.timestamps import to_project_datetime
+from django_backwave.client.backend_lookup import backend_by_alias
+from django_backwave.client.payload import short_repr
+from django_backwave.client.receipts import enqueue_in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent
-from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
-from django_backwave.core.policy import duration
+from django_backwave.core.operation import DEFAULT_DEADLINE_SECONDS, REMEMBER_SECONDS, Resolution
+from django_backwave.core.policy import seconds_in_range
 from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.store.enqueue.prepared import Command
+    from django_backwave.store.enqueue.prepared import EnqueueCommand
 
 #: The format version of the JSON that ``dumps`` writes.
 VERSION = 1
@@ -34,7 +34,7 @@ VERSION = 1
 RESOLVE_TIMEOUT = 10.0
 
 #: The largest ``timeout`` that ``resolve`` accepts.
-LONGEST_TIMEOUT = 3600.0
+MAX_TIMEOUT_SECONDS = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -78,7 +78,7 @@ class PreparedEnqueue:
     @property
     def deadline(self) -> datetime:
         """The time until which it can be enqueued, by the database's clock."""
-        return for_users(self.until)
+        return to_project_datetime(self.until)
 
     def enqueue(self) -> JobResult:
         """Enqueue the job in the caller's transaction, unless that was already done, and return its result.
@@ -87,11 +87,11 @@ class PreparedEnqueue:
         OperationExpired if the deadline passed without an enqueue, or if ``resolve()`` found it not applied.
         Raises OperationMismatch if its id was used for a different job, and the errors of a normal enqueue.
         """
-        return by_alias(self.backend).enqueue_prepared(self)
+        return backend_by_alias(self.backend).enqueue_prepared(self)
 
     async def aenqueue(self) -> JobResult:
         """The async version of ``enqueue``."""
-        return await in_thread(self.enqueue)
+        return await enqueue_in_thread(self.enqueue)
 
     def resolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
         """Return whether the enqueue was applied. If it was not, this call ensures that it never will be.
@@ -100,7 +100,7 @@ class PreparedEnqueue:
         but not yet committed. After that the answer is "unknown". Raises CannotResolve inside a transaction.
         After a database error, the outcome is still unknown.
         """
-        return by_alias(self.backend).resolve(self, _seconds(timeout))
+        return backend_by_alias(self.backend).resolve(self, _timeout_seconds(timeout))
 
     async def aresolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
         """The async version of ``resolve``."""
@@ -124,7 +124,7 @@ class PreparedEnqueue:
             version, digest = document["version"], document["digest"]
             job = from_json(UUID(document["id"]), document["job"])
             prepared = cls(
-                job=job._replace(intent=job.intent and _with_extras(job.intent, document)),
+                job=job._replace(intent=job.intent and _restore_intent_extras(job.intent, document)),
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
@@ -134,11 +134,11 @@ class PreparedEnqueue:
             is_intact = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:
             raise InvalidJob(
-                f"{shown(text)} is not a prepared enqueue. Pass the string that dumps() returned."
+                f"{short_repr(text)} is not a prepared enqueue. Pass the string that dumps() returned."
             ) from error
         if not is_intact:
             raise InvalidJob(
-                f"{prepared!r} of version {shown(version)} was changed after dumps(), or is not of version "
+                f"{prepared!r} of version {short_repr(version)} was changed after dumps(), or is not of version "
                 f"{VERSION}. Prepare another one."
             )
         return prepared
@@ -148,24 +148,27 @@ class PreparedEnqueue:
         """A SHA-256 hash of the job's fields, which detects a change to what is enqueued."""
         return hashlib.sha256(encode_json(to_json(self.job)).encode()).hexdigest()
 
-    def command(self) -> Command:
-        """Convert the prepared enqueue to the ``Command`` that the store executes."""
-        from django_backwave.store.enqueue.prepared import Command
+    def command(self) -> EnqueueCommand:
+        """Convert the prepared enqueue to the ``EnqueueCommand`` that the store executes."""
+        from django_backwave.store.enqueue.prepared import EnqueueCommand
 
-        known_until = self.until + timedelta(seconds=REMEMBERED)
-        if self.plain and (kept := _kept()) is not None:
-            known_until = min(known_until, made_at(self.job.id) + timedelta(seconds=kept))
-        return Command(self.job, self.digest, self.until, known_until, self.plain)
+        known_until = self.until + timedelta(seconds=REMEMBER_SECONDS)
+        if self.plain and (kept := _min_retention_seconds()) is not None:
+            known_until = min(known_until, timestamp_of_id(self.job.id) + timedelta(seconds=kept))
+        return EnqueueCommand(self.job, self.digest, self.until, known_until, self.plain)
 
 
-def of_plain(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
+def wrap_plain_enqueue(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
     """Wrap an ordinary enqueue whose outcome is unknown, so that it can be resolved or repeated.
 
     The connection is lost, so the deadline counts from the timestamp in the job's id and not from the
     database's clock. The deadline never exceeds the retention, so a committed job can't be pruned before it.
     """
-    seconds = min(DEADLINE, DEADLINE if (kept := _kept()) is None else kept)
-    until = made_at(job.id) + timedelta(seconds=seconds)
+    seconds = min(
+        DEFAULT_DEADLINE_SECONDS,
+        DEFAULT_DEADLINE_SECONDS if (kept := _min_retention_seconds()) is None else kept,
+    )
+    until = timestamp_of_id(job.id) + timedelta(seconds=seconds)
     return PreparedEnqueue(job=job, backend=backend, until=until, plain=True, database=database)
 
 
@@ -179,7 +182,7 @@ def _intent_extras(intent: Intent) -> dict[str, Any]:
     return {name: value for name, value in extras.items() if value}
 
 
-def _with_extras(intent: Intent, document: dict[str, Any]) -> Intent:
+def _restore_intent_extras(intent: Intent, document: dict[str, Any]) -> Intent:
     """Return an intent with the fields that ``_intent_extras`` has written into a document."""
     return intent._replace(
         owner=document.get("owner"),
@@ -188,16 +191,16 @@ def _with_extras(intent: Intent, document: dict[str, Any]) -> Intent:
     )
 
 
-def _kept() -> float | None:
+def _min_retention_seconds() -> float | None:
     """Return the shortest time for which a finished job is kept, or None if jobs are kept forever."""
     ages = (conf.seconds_or_none("KEEP_DONE"), conf.seconds_or_none("KEEP_DEAD"))
     return min((age for age in ages if age is not None), default=None)
 
 
-def _seconds(timeout: Any) -> float:
-    seconds = duration(timeout)
-    if seconds is None or seconds > LONGEST_TIMEOUT:
+def _timeout_seconds(timeout: Any) -> float:
+    seconds = seconds_in_range(timeout)
+    if seconds is None or seconds > MAX_TIMEOUT_SECONDS:
         raise ValueError(
-            f"timeout must be from 0 to {LONGEST_TIMEOUT:,.0f} seconds or a timedelta, got {shown(timeout)}."
+            f"timeout must be from 0 to {MAX_TIMEOUT_SECONDS:,.0f} seconds or a timedelta, got {short_repr(timeout)}."
         )
     return seconds

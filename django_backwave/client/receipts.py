@@ -16,17 +16,17 @@ from django.db.transaction import TransactionManagementError
 
 from django_backwave.conf import jobs_database
 from django_backwave.core.operation import Confirmed, Disposition
-from django_backwave.store.database.errors import in_doubt, is_of_database
+from django_backwave.store.database.errors import is_database_error, may_have_been_applied
 from django_backwave.store.database.open_transactions import caller_has_transaction, needs_commit
 from django_backwave.store.database.transactions import (
-    Note,
-    Prepared,
-    dispose,
-    drop_lost,
+    PreparedFactory,
+    TrackedEnqueue,
+    atomic_tracking_enqueues,
+    close_if_lost,
     is_durable,
-    knowing,
-    note,
-    outcome_unknown,
+    outcome_unknown_error,
+    set_disposition,
+    track_enqueue,
 )
 
 
@@ -35,7 +35,7 @@ class Receipt:
 
     __slots__ = ("_confirmed", "_note", "_using", "_written")
 
-    def __init__(self, using: str, note: Note | None, written: UUID | None = None) -> None:
+    def __init__(self, using: str, note: TrackedEnqueue | None, written: UUID | None = None) -> None:
         self._using, self._note, self._written = using, note, written
         self._confirmed: Confirmed | None = None
 
@@ -61,14 +61,14 @@ class Receipt:
         not cover replicas or the disk's own cache. After Django's own ``atomic()``, read this property before
         the job is pruned.
         """
-        if self._is_pending and not self._finds_commit():
+        if self._is_pending and not self._check_for_commit():
             return Confirmed.IN_TRANSACTION
         if self._confirmed is None:
             durable = is_durable(self._using)
             self._confirmed = Confirmed.COMMITTED_DURABLE if durable else Confirmed.COMMITTED
         return self._confirmed
 
-    def _finds_commit(self) -> bool:
+    def _check_for_commit(self) -> bool:
         from django_backwave.store.enqueue.prepared import is_applied
 
         if self._note is None or self._written is None or caller_has_transaction(connections[self._using]):
@@ -88,7 +88,7 @@ def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
     return receipt
 
 
-class Enqueuing:
+class EnqueueTracker:
     """A context manager around an enqueue, which sets ``disposition`` on every exception that leaves it.
 
     If the connection was lost and the enqueue may have been applied, it raises EnqueueOutcomeUnknown instead.
@@ -99,15 +99,15 @@ class Enqueuing:
     def __init__(self) -> None:
         self._pending, self._written = False, False
         self._connection: Any = None
-        self._prepared: Prepared = list
+        self._prepared: PreparedFactory = list
         self._call = _async_call.get()
         if self._call is not None:
             _async_call.set(None)  # enqueues by hooks and receivers are not part of the async call
 
-    def sends(self, using: str, prepared: Prepared) -> None:
+    def before_send(self, using: str, prepared: PreparedFactory) -> None:
         """Record the database and the enqueues that are about to be sent, for the receipt and for errors."""
         if self._call is not None:
-            self._call.sends(prepared)
+            self._call.before_send(prepared)
         self._connection, self._prepared = connections[using], prepared
         # Check before sending, because a lost connection no longer shows that a transaction was open.
         self._pending = needs_commit(self._connection)
@@ -116,7 +116,7 @@ class Enqueuing:
         """Record a successful write, and return its receipt. ``written``: an id that proves the commit."""
         self._written = True
         pending = self._pending and caller_has_transaction(self._connection)
-        noted = note(self._connection, self._prepared) if pending else None
+        noted = track_enqueue(self._connection, self._prepared) if pending else None
         return Receipt(self._connection.alias, noted, written)
 
     def __enter__(self) -> Self:
@@ -129,16 +129,16 @@ class Enqueuing:
         if error is None:
             return
         if self._connection is not None:
-            drop_lost(error, self._connection)
+            close_if_lost(error, self._connection)
         if not self._is_in_doubt(error):
-            dispose(error, Disposition.KNOWN_NOT_APPLIED)
-        elif self._connection is not None and is_of_database(error) and not self._pending:
-            raise outcome_unknown(self._prepared(), self._connection.alias) from error
+            set_disposition(error, Disposition.KNOWN_NOT_APPLIED)
+        elif self._connection is not None and is_database_error(error) and not self._pending:
+            raise outcome_unknown_error(self._prepared(), self._connection.alias) from error
         else:
-            dispose(error, Disposition.UNKNOWN)
+            set_disposition(error, Disposition.UNKNOWN)
 
     def _is_in_doubt(self, error: BaseException) -> bool:
-        if self._pending and is_of_database(error) and in_doubt(error):
+        if self._pending and is_database_error(error) and may_have_been_applied(error):
             return False  # a transaction whose connection is lost is never committed
         if self._pending and isinstance(error, TransactionManagementError):
             return False  # a transaction that a receiver has broken is never committed either
@@ -151,9 +151,9 @@ class _AsyncCall:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._cancelled = False
-        self._sent: Prepared = list
+        self._sent: PreparedFactory = list
 
-    def sends(self, prepared: Prepared) -> None:
+    def before_send(self, prepared: PreparedFactory) -> None:
         with self._lock:
             if self._cancelled:
                 raise CancelledError
@@ -171,7 +171,7 @@ class _AsyncCall:
 _async_call: ContextVar[_AsyncCall | None] = ContextVar("backwave_async_call", default=None)
 
 
-async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def enqueue_in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Run an enqueue in a thread. On cancellation, the CancelledError's ``prepared`` lists what was sent."""
     call = _AsyncCall()
 
@@ -189,7 +189,7 @@ async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P
         raise
 
 
-class _Atomic(knowing):
+class _Atomic(atomic_tracking_enqueues):
     """The block that ``atomic`` returns."""
 
     @property

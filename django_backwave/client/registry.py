@@ -78,7 +78,7 @@ class Registry:
         tasks = {task.job_name: task for task in self._tasks.values()}
         return [tasks[name] for name in sorted(tasks)]
 
-    def keeps(self) -> dict[str, float]:
+    def keep_seconds_by_name(self) -> dict[str, float]:
         """Return the ``keep`` option in seconds, for each job name and alias that sets it."""
         return {name: task.keep for name, task in self._tasks.items() if task.keep is not None}
 
@@ -91,19 +91,19 @@ names_of = _registry.names_of
 names = _registry.names
 served_names = _registry.served_names
 tasks = _registry.tasks
-keeps = _registry.keeps
+keep_seconds_by_name = _registry.keep_seconds_by_name
 
 
-def binds(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def binding_error(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """Return why these arguments do not fit the task's function, or None if they do."""
-    return _misfit(task.func, bool(task.takes_context) + len(args), tuple(kwargs))
+    return _cached_binding_error(task.func, bool(task.takes_context) + len(args), tuple(kwargs))
 
 
 @lru_cache(maxsize=1024)  # binding a call costs more than the rest of the work for a job
-def _misfit(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]) -> str | None:
+def _cached_binding_error(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]) -> str | None:
     args, kwargs = (None,) * by_position, dict.fromkeys(by_name)
     try:
-        _signature(func).bind(*args, **kwargs)
+        _cached_signature(func).bind(*args, **kwargs)
     except TypeError as error:
         return None if _fits_wrapper(func, args, kwargs) else str(error)
     return None
@@ -117,7 +117,7 @@ def _fits_wrapper(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping
     try:
         own.bind(*args, **kwargs)
         if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own.parameters.values()):
-            _signature(func).bind_partial(*args, **kwargs)  # the wrapper forwards all its arguments
+            _cached_signature(func).bind_partial(*args, **kwargs)  # the wrapper forwards all its arguments
     except TypeError:
         return False
     return True
@@ -130,11 +130,11 @@ def is_async(task: AnyTask) -> bool:
 
 def signature(task: AnyTask) -> inspect.Signature:
     """Return the signature of a task's function, without the context parameter."""
-    whole = _signature(task.func)
+    whole = _cached_signature(task.func)
     return whole.replace(parameters=list(whole.parameters.values())[int(task.takes_context) :])
 
 
-def parameters(task: AnyTask) -> list[str]:
+def parameter_names(task: AnyTask) -> list[str]:
     """Return the names of a task's parameters, without the context, ``*args`` and ``**kwargs``."""
     return [
         parameter.name
@@ -143,10 +143,10 @@ def parameters(task: AnyTask) -> list[str]:
     ]
 
 
-def bound(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def bind_arguments(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a call by name, with the defaults of those that it leaves out."""
     context = (None,) if task.takes_context else ()
-    call = _signature(task.func).bind(*context, *args, **kwargs)
+    call = _cached_signature(task.func).bind(*context, *args, **kwargs)
     call.apply_defaults()
     return call.arguments
 
@@ -165,5 +165,5 @@ _is_coroutine_function = lru_cache(maxsize=512)(inspect.iscoroutinefunction)
 
 
 @lru_cache(maxsize=512)
-def _signature(func: Callable[..., Any]) -> inspect.Signature:
+def _cached_signature(func: Callable[..., Any]) -> inspect.Signature:
     return signature_of(func)

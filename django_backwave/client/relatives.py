@@ -17,10 +17,10 @@ from django_backwave.exceptions import ParentPruned
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.store.reads.lookups import Record
+    from django_backwave.store.reads.lookups import JobRecord
 
 #: Results read per query. Reading 10,000 with large arguments and outputs could take gigabytes.
-SLICE = 100
+BATCH_SIZE = 100
 
 
 class Relatives(Sequence["JobResult"]):
@@ -30,7 +30,7 @@ class Relatives(Sequence["JobResult"]):
         self,
         job_id: UUID,
         side: Side,
-        build: Callable[[Record], JobResult],
+        build: Callable[[JobRecord], JobResult],
         *,
         as_given: bool = False,
         using: str,
@@ -45,7 +45,7 @@ class Relatives(Sequence["JobResult"]):
         """Count the jobs in each state, with one query that reads no arguments or outputs."""
         from django_backwave.store.reads import relatives
 
-        return relatives.counts(self._job_id, self._side, using=self._using)
+        return relatives.count_by_state(self._job_id, self._side, using=self._using)
 
     async def acounts(self) -> Counter[JobState]:
         """The async version of ``counts``."""
@@ -60,30 +60,30 @@ class Relatives(Sequence["JobResult"]):
     def __getitem__(self, index: slice) -> list[JobResult]: ...
     def __getitem__(self, index: int | slice) -> JobResult | list[JobResult]:
         ids = self._ids[index]
-        return self._read(ids) if isinstance(ids, list) else self._read([ids])[0]
+        return self._fetch_results(ids) if isinstance(ids, list) else self._fetch_results([ids])[0]
 
     def __iter__(self) -> Iterator[JobResult]:
-        for ids in batched(self._ids, SLICE):
-            yield from self._read(ids)
+        for ids in batched(self._ids, BATCH_SIZE):
+            yield from self._fetch_results(ids)
 
     async def __aiter__(self) -> AsyncIterator[JobResult]:
-        for ids in batched(await sync_to_async(lambda: self._ids)(), SLICE):
-            for result in await sync_to_async(self._read)(ids):
+        for ids in batched(await sync_to_async(lambda: self._ids)(), BATCH_SIZE):
+            for result in await sync_to_async(self._fetch_results)(ids):
                 yield result
 
     @cached_property
     def _ids(self) -> list[UUID]:
         from django_backwave.store.reads import relatives
 
-        found = relatives.of(self._job_id, self._side, using=self._using)
+        found = relatives.latches_to_relatives(self._job_id, self._side, using=self._using)
         pairs = sorted(found.values_list("pk", self._side.value))  # latches are written in the order of after
         ids = [id for _, id in pairs]
         return ids if self._as_given else sorted(ids)
 
-    def _read(self, ids: Sequence[UUID]) -> list[JobResult]:
+    def _fetch_results(self, ids: Sequence[UUID]) -> list[JobResult]:
         from django_backwave.store.reads import lookups
 
-        rows = lookups.find_all(ids, using=self._using)
+        rows = lookups.find_records(ids, using=self._using)
         if self._side is Side.PARENTS and len(rows) < len(ids):
             # Skipping a pruned parent would silently falsify a sum over the parents' outputs.
             raise ParentPruned(

@@ -12,45 +12,49 @@ from django.db.models import Model
 
 from django_backwave import conf, mistakes, shards
 from django_backwave.client import placement
-from django_backwave.client.arguments.decode import rows_in
-from django_backwave.client.arguments.type_tags import ROW, call_in
-from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.client.arguments.decode import instances_in_call
+from django_backwave.client.arguments.type_tags import ROW, parse_payload
+from django_backwave.client.jobs import BackWaveTask, as_backwave_task
 from django_backwave.compat import AnyTask
-from django_backwave.core.latches import in_another_shard
+from django_backwave.core.latches import other_shard_message
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidShard
-from django_backwave.store.database.aliases import has_the_rows_of
+from django_backwave.store.database.aliases import is_alias_or_replica_of
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.transactions import will_write
+from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 
-def for_job(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
+def choose_database(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
     """Return the database of a job. Raises InvalidJob or ForeignTransaction.
 
     ``parents_in`` is the result of ``find_parents_shard``, passed in so that a batch looks it up only once.
     """
     if not conf.shards():
-        return placement.for_enqueue(task)
-    job_task = adopt(task)
-    parents_in = of_parents(job_task) if parents_in is None else parents_in
-    rows = rows_in(job_task, call_in(job.payload)) if has_rows(job) else []
-    home = shard_of(rows)
+        return placement.database_for_enqueue(task)
+    job_task = as_backwave_task(task)
+    parents_in = find_parents_shard(job_task) if parents_in is None else parents_in
+    rows = instances_in_call(job_task, parse_payload(job.payload)) if may_have_instances(job) else []
+    home = shard_of_instances(rows)
     if home and parents_in in (home, "") and _may_go_to(home, job_task):
         using = home
     else:
-        using = placement.for_enqueue(task)
-        if parents_in not in (using, "") and not _shards_of(rows) and _follows(job_task, parents_in, using):
+        using = placement.database_for_enqueue(task)
+        if (
+            parents_in not in (using, "")
+            and not _shards_of_instances(rows)
+            and _should_follow_parents(job_task, parents_in, using)
+        ):
             using = parents_in
     for parent in job_task.after:
         if (parent_shard := _shard_of_parent(parent) or using) != using:
-            raise InvalidJob(in_another_shard(job.name, parent.id, parent_shard, using))
-    check_rows(job_task, rows, using)
-    if not (job_task.database or job_task.after or _shards_of(rows)):
-        check_chosen(job.name, using)
+            raise InvalidJob(other_shard_message(job.name, parent.id, parent_shard, using))
+    check_instance_shards(job_task, rows, using)
+    if not (job_task.database or job_task.after or _shards_of_instances(rows)):
+        check_shard_was_chosen(job.name, using)
     return using
 
 
-def of_parents(task: BackWaveTask) -> str:
+def find_parents_shard(task: BackWaveTask) -> str:
     """Return the shard of a job's parents, or "" if it has none or their shard is not known.
 
     Raises InvalidJob if they are in several shards. Parents given as bare ids are looked up only if nothing
@@ -64,30 +68,38 @@ def of_parents(task: BackWaveTask) -> str:
             f"{task.job_name} can't come after jobs in several shards, here {known[0]!r} and {known[1]!r}. "
             "Enqueue one job per shard, or keep all of them in one with using(database=...)."
         )
-    if known or not task.after or task.database or conf.chosen.get() or (_busy() and not task.outbox):
+    if (
+        known
+        or not task.after
+        or task.database
+        or conf.block_database.get()
+        or (_aliases_in_transaction() and not task.outbox)
+    ):
         return next(iter(known), "")
     if task.outbox:  # search only the outbox: the jobs' database may be down, and a delivery names its target
-        will_write(task.outbox)
-    found = find_shard.find([task.after[0].id], [task.outbox] if task.outbox else placement.searched())
+        take_sqlite_write_lock(task.outbox)
+    found = find_shard.locate_jobs(
+        [task.after[0].id], [task.outbox] if task.outbox else placement.databases_to_search()
+    )
     return next((there for _, there in found), "")
 
 
-def has_rows(job: NewJob) -> bool:
+def may_have_instances(job: NewJob) -> bool:
     """Whether a job's arguments may contain a model instance."""
     return ROW in job.payload
 
 
-def shard_of(rows: Sequence[Model]) -> str | None:
+def shard_of_instances(rows: Sequence[Model]) -> str | None:
     """Return the shard of these instances, or None unless they belong to exactly one shard."""
-    found = _shards_of(rows)
+    found = _shards_of_instances(rows)
     return found.pop() if len(found) == 1 else None
 
 
-def check_rows(task: BackWaveTask, rows: Sequence[Model], using: str) -> None:
+def check_instance_shards(task: BackWaveTask, rows: Sequence[Model], using: str) -> None:
     """Refuse or warn if a job goes to another shard than its instances are from."""
     placement.refuse_foreign_rows(rows, using)
-    if not task.database and (others := sorted(_shards_of(rows) - {using})):
-        _object(
+    if not task.database and (others := sorted(_shards_of_instances(rows) - {using})):
+        _warn_or_refuse(
             "other_shards_row",
             task.job_name,
             f"{task.job_name} has an instance from the shard {others[0]!r}, but goes to {using!r}, where its "
@@ -97,13 +109,20 @@ def check_rows(task: BackWaveTask, rows: Sequence[Model], using: str) -> None:
         )
 
 
-def check_chosen(name: str, using: str) -> None:
+def check_shard_was_chosen(name: str, using: str) -> None:
     """Refuse or warn if a job goes to the usual database only because the caller is in no shard."""
-    if using != conf.usual_database() or conf.named_database() or conf.routed_shard() or placement.implied():
+    if (
+        using != conf.usual_database()
+        or conf.named_database()
+        or conf.routed_shard()
+        or placement.implied_shard()
+    ):
         return
     # A transaction on the usual database doesn't count as a choice: a bare atomic() opens one for any tenant.
-    if conf.value("REQUIRE_SHARD") or _has_tenants(using, tuple(conf.shards()), *map(type, router.routers)):
-        _object(
+    if conf.value("REQUIRE_SHARD") or _has_sharded_tables(
+        using, tuple(conf.shards()), *map(type, router.routers)
+    ):
+        _warn_or_refuse(
             "no_shard",
             name,
             f"Nothing has chosen a shard for {name}, so it goes to {using!r}, whichever tenant it is for. "
@@ -112,15 +131,17 @@ def check_chosen(name: str, using: str) -> None:
         )
 
 
-def _follows(task: BackWaveTask, there: str, using: str) -> bool:
+def _should_follow_parents(task: BackWaveTask, there: str, using: str) -> bool:
     """Whether a job goes to its parents' shard instead of the usual database. If so, warn or refuse.
 
     A model instance may have sent a parent to that shard. Release 0.3 ran both jobs in the usual database.
     """
-    is_chosen = using in conf.shards() and (conf.served or conf.routed_shard() or placement.implied())
+    is_chosen = using in conf.shards() and (
+        conf.worker_shard or conf.routed_shard() or placement.implied_shard()
+    )
     if using != conf.usual_database() or is_chosen or not _may_go_to(there, task):
         return False
-    _object(
+    _warn_or_refuse(
         "parents_shard",
         task.job_name,
         f"Nothing has named a shard for {task.job_name}, so it follows its after= to {there!r}, and its "
@@ -129,7 +150,7 @@ def _follows(task: BackWaveTask, there: str, using: str) -> bool:
     return True
 
 
-def _object(kind: str, name: str, text: str) -> None:
+def _warn_or_refuse(kind: str, name: str, text: str) -> None:
     if conf.value("REQUIRE_SHARD"):
         raise InvalidShard(f'BACKWAVE["REQUIRE_SHARD"] refuses this enqueue. {text}')
     mistakes.warn(kind, name, text)
@@ -137,13 +158,13 @@ def _object(kind: str, name: str, text: str) -> None:
 
 def _may_go_to(home: str, task: BackWaveTask) -> bool:
     """Whether a job may go to ``home``. Only an explicit database or an open transaction prevents that."""
-    if task.database or conf.chosen.get():
+    if task.database or conf.block_database.get():
         return False
-    busy = _busy()
+    busy = _aliases_in_transaction()
     return bool(not busy or home in busy or task.outbox or conf.value("ALLOW_SEPARATE_TRANSACTION"))
 
 
-def _busy() -> list[str]:
+def _aliases_in_transaction() -> list[str]:
     return [each.alias for each in connections.all(initialized_only=True) if caller_has_transaction(each)]
 
 
@@ -151,36 +172,36 @@ def _shard_of_parent(parent: object) -> str:
     return getattr(parent, "database", None) or ""
 
 
-def _shards_of(rows: Sequence[Model]) -> set[str]:
+def _shards_of_instances(rows: Sequence[Model]) -> set[str]:
     kinds = {(type(row), str(row._state.db)) for row in rows}
-    return {home for model, alias in kinds if (home := _home(model, alias))}
+    return {home for model, alias in kinds if (home := _shard_of_model(model, alias))}
 
 
-def _home(model: type[Model], alias: str) -> str | None:
+def _shard_of_model(model: type[Model], alias: str) -> str | None:
     """Return the shard of an instance that was read from ``alias``; None if all shards share the model."""
     known = conf.job_databases()
     if alias not in known:
-        primaries = [each for each in known if has_the_rows_of(alias, each)]
-        primaries = primaries or [each for each in known if _routed(model, each, "db_for_read") == alias]
+        primaries = [each for each in known if is_alias_or_replica_of(alias, each)]
+        primaries = primaries or [each for each in known if _ask_router(model, each, "db_for_read") == alias]
         if len(primaries) != 1:
             return None
         [alias] = primaries
     others = [each for each in conf.shards() if each != alias]
-    return None if others and all(_routed(model, each) == alias for each in others) else alias
+    return None if others and all(_ask_router(model, each) == alias for each in others) else alias
 
 
 @lru_cache(maxsize=8)  # this queries the routers for every model; their classes are in the cache key
-def _has_tenants(usual: str, aliases: Collection[str], *routers: type) -> bool:
+def _has_sharded_tables(usual: str, aliases: Collection[str], *routers: type) -> bool:
     """Whether any sharded model also has a table where the usual database's handlers would query it."""
     return any(
-        any(_routed(model, each) == each for each in aliases if each != found)
+        any(_ask_router(model, each) == each for each in aliases if each != found)
         and router.allow_migrate_model(found, model)
         for model in apps.get_models()
-        if model._meta.app_label != "django_backwave" and (found := _routed(model, usual))
+        if model._meta.app_label != "django_backwave" and (found := _ask_router(model, usual))
     )
 
 
-def _routed(model: type[Model], shard: str, question: str = "db_for_write") -> str | None:
+def _ask_router(model: type[Model], shard: str, question: str = "db_for_write") -> str | None:
     """Return the database to which the routers send a model's queries in a handler on this shard."""
     with shards.in_database(shard):
         try:

@@ -5,20 +5,20 @@ from dataclasses import FrozenInstanceError
 from inspect import Parameter, Signature, ismethod
 from typing import TYPE_CHECKING, Any, NoReturn
 
-_LATER = "using(run_after=...).enqueue(...)"
+_DELAYED_ENQUEUE_HINT = "using(run_after=...).enqueue(...)"
 
 #: The methods of Celery, RQ, Huey, Dramatiq and Procrastinate, and what to write instead.
-_FOREIGN = {
+_METHOD_HINTS = {
     **dict.fromkeys(("delay", "delay_on_commit", "send", "defer"), "enqueue(...)"),
     **dict.fromkeys(("apply_async", "apply_async_on_commit", "send_with_options"), "using(...).enqueue(...)"),
-    **dict.fromkeys(("schedule", "enqueue_at", "enqueue_in"), _LATER),
+    **dict.fromkeys(("schedule", "enqueue_at", "enqueue_in"), _DELAYED_ENQUEUE_HINT),
     **dict.fromkeys(("s", "si", "signature", "message"), "using(after=...).enqueue(...)"),
     **dict.fromkeys(("apply", "run", "call_local", "fn"), "call(...)"),
     "defer_async": "aenqueue(...)",
 }
 
 
-class _Patchable:
+class _PatchableMethod:
     """A descriptor for a method that tests may mock. Patches are per handler, so they survive ``using()``."""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -29,12 +29,12 @@ class _Patchable:
         if self._patches and task is not None and (patches := self._patches.get(task.func)):
             return patches[-1]
         # Looked up each time, because tests and error trackers patch Django's class.
-        return getattr(super(Manners, owner if task is None else task), self._name)
+        return getattr(super(TaskMisuseMixin, owner if task is None else task), self._name)
 
     def patch(self, task: Any, value: Any) -> None:
         """Replace the method. Setting the previous value, as ``monkeypatch`` does, undoes a patch."""
         patches = self._patches.setdefault(task.func, [])
-        original = getattr(super(Manners, task), self._name)
+        original = getattr(super(TaskMisuseMixin, task), self._name)
         if value is original or (ismethod(value) and value == original):  # a mock would record ``==``
             patches.clear()
         elif len(patches) > 1 and patches[-2] is value:
@@ -47,10 +47,10 @@ class _Patchable:
         del self._patches.get(task.func, [])[-1:]
 
 
-_PATCHABLE = {name: _Patchable() for name in ("enqueue", "aenqueue")}
+_PATCHABLE = {name: _PatchableMethod() for name in ("enqueue", "aenqueue")}
 
 
-class Manners:
+class TaskMisuseMixin:
     """A base class of ``BackWaveTask``. Type checkers don't see its methods, so they still flag misuse."""
 
     __slots__ = ()
@@ -72,17 +72,17 @@ class Manners:
         )
 
         def __getattr__(self, name: str) -> Any:
-            if name not in _FOREIGN:
+            if name not in _METHOD_HINTS:
                 return object.__getattribute__(self, name)  # raises the standard AttributeError
             raise AttributeError(
-                f"The job {self.module_path} has no {name}(). Write {self.name}.{_FOREIGN[name]}."
+                f"The job {self.module_path} has no {name}(). Write {self.name}.{_METHOD_HINTS[name]}."
             )
 
 
 def allow_patches(frozen: Any) -> None:
     """Make ``enqueue`` and ``aenqueue`` assignable on a frozen dataclass, which can't define __setattr__."""
 
-    def patchable(name: str) -> _Patchable:
+    def patchable(name: str) -> _PatchableMethod:
         if name not in _PATCHABLE:
             raise FrozenInstanceError(f"A job's {name!r} can't be changed. using() returns a changed copy.")
         return _PATCHABLE[name]

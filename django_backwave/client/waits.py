@@ -20,17 +20,17 @@ from asgiref.sync import sync_to_async
 from django.db import connections
 
 from django_backwave import mistakes
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.compat import TaskResultDoesNotExist
-from django_backwave.core.policy import duration
+from django_backwave.core.policy import seconds_in_range
 from django_backwave.core.states import JobState
-from django_backwave.core.wait_polling import Pacing
+from django_backwave.core.wait_polling import PollSchedule
 from django_backwave.exceptions import CannotWait, JobCancelled, JobFailed, JobPruned, WaitTimeout
 from django_backwave.logs import get_logger
 from django_backwave.store import result_waits
 from django_backwave.store.common import pruned_outcomes
 from django_backwave.store.database import clock
-from django_backwave.store.database.notify import alias_to_listen, cannot_listen
+from django_backwave.store.database.notify import alias_to_listen, why_cannot_listen
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.reads import outbox
 
@@ -42,61 +42,61 @@ if TYPE_CHECKING:
 logger = get_logger("waiting")
 
 
-class Shell(NamedTuple):
+class WaitClock(NamedTuple):
     """The clock, sleep functions and random numbers in [0, 1) that a wait uses. Tests replace them."""
 
     monotonic: Callable[[], float] = clock.monotonic
     sleep: Callable[[float], object] = time.sleep
     asleep: Callable[[float], Awaitable[object]] = asyncio.sleep
-    chance: Callable[[], float] = clock.chance
+    chance: Callable[[], float] = clock.random_fraction
 
 
-def wait(handle: JobHandle, timeout: float | timedelta | None, *, shell: Shell | None = None) -> Any:
+def wait(handle: JobHandle, timeout: float | timedelta | None, *, shell: WaitClock | None = None) -> Any:
     """Implement ``JobHandle.wait``."""
-    with _Wait(handle, _seconds(timeout), shell or Shell()) as waiter:
+    with _Waiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
         waiter.begin()
-        while (result := waiter.look()) is None:
-            if waiter.tries_to_listen():
+        while (result := waiter.poll()) is None:
+            if waiter.should_listen():
                 waiter.listen()
             else:
                 waiter.pause()
         return result.output
 
 
-async def await_(handle: JobHandle, timeout: Any, *, shell: Shell | None = None) -> Any:
+async def await_(handle: JobHandle, timeout: Any, *, shell: WaitClock | None = None) -> Any:
     """Implement ``JobHandle.await_``. Queries run through ``sync_to_async``, and pauses in the event loop."""
-    with _Wait(handle, _seconds(timeout), shell or Shell()) as waiter:
-        begin, poll, listen = (sync_to_async(step) for step in (waiter.begin, waiter.look, waiter.listen))
+    with _Waiter(handle, _timeout_seconds(timeout), shell or WaitClock()) as waiter:
+        begin, poll, listen = (sync_to_async(step) for step in (waiter.begin, waiter.poll, waiter.listen))
         await begin()
         while (result := await poll()) is None:
-            if waiter.tries_to_listen():
+            if waiter.should_listen():
                 await listen()
             else:
                 await waiter.apause()
         return result.output
 
 
-def _seconds(timeout: Any) -> float | None:
+def _timeout_seconds(timeout: Any) -> float | None:
     if timeout is None:
         return None
-    seconds = duration(timeout)
+    seconds = seconds_in_range(timeout)
     if seconds is None:
         raise ValueError(
-            f"timeout must be seconds from 0 or a timedelta, or None to wait for ever, got {shown(timeout)}."
+            f"timeout must be seconds from 0 or a timedelta, or None to wait for ever, got {short_repr(timeout)}."
         )
     return seconds
 
 
-class _Wait:
+class _Waiter:
     """The state of one wait for a job, including its notification listener."""
 
-    def __init__(self, handle: JobHandle, timeout: float | None, shell: Shell) -> None:
+    def __init__(self, handle: JobHandle, timeout: float | None, shell: WaitClock) -> None:
         self._handle, self._timeout, self._shell = handle, timeout, shell
         self._id = UUID(handle.id)
         self._state = JobState.READY
         self._listener: result_waits.EndListener | None = None
         self._listening = False
-        self._over = False
+        self._finished = False
         self._lock = threading.Lock()  # a thread may finish opening a listener after the wait was cancelled
         self._began = shell.monotonic()
 
@@ -105,7 +105,7 @@ class _Wait:
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._over = True
+            self._finished = True
             self._stop_listening()
 
     def begin(self) -> None:
@@ -117,52 +117,52 @@ class _Wait:
                 "it commits, and its locks would be held during the wait. Wait after the atomic() block; "
                 "under ATOMIC_REQUESTS, in a view with @transaction.non_atomic_requests."
             )
-        if self._timeout is None and (name := mistakes.running.get()):
+        if self._timeout is None and (name := mistakes.running_job_name.get()):
             text = (
                 f"The handler of {name} waits for another job, without a timeout. If all slots do that, "
                 "none is left for those jobs, and the worker hangs. Use after=, or wait(timeout=...)."
             )
             mistakes.warn("waiting_handler", name, text)
-        hidden = result_waits.is_hidden(self._using)
-        if hidden and self._timeout is None and self.look() is None:
+        hidden = result_waits.is_hidden_from_workers(self._using)
+        if hidden and self._timeout is None and self.poll() is None:
             raise CannotWait(
                 f"Job {self._handle} is {self._state.label} inside of a test's transaction, where no worker "
                 "sees it, and so it would never end. Call run_jobs() before you wait."
             )
         self._alias = None if hidden else _listening_alias(self._using)
-        self._pacing = Pacing(self._began, self._timeout, may_listen=self._alias is not None)
+        self._pacing = PollSchedule(self._began, self._timeout, may_listen=self._alias is not None)
 
-    def look(self) -> JobResult | None:
+    def poll(self) -> JobResult | None:
         """Poll the job once. Return its result if it has succeeded, or None if it is unfinished.
 
         Raises JobFailed, JobCancelled or JobPruned.
         """
-        state = result_waits.stand(self._id, using=self._using)
-        self._state = self._through_outbox() if state is None else state
-        return self._ended() if self._state.is_terminal else None
+        state = result_waits.read_state(self._id, using=self._using)
+        self._state = self._state_via_outbox() if state is None else state
+        return self._result_or_raise() if self._state.is_terminal else None
 
-    def _through_outbox(self) -> JobState:
+    def _state_via_outbox(self) -> JobState:
         """Return the state of a job that was not found, but may be in an outbox or just delivered."""
-        found = outbox.undelivered(self._id, to=self._using)
+        found = outbox.find_undelivered(self._id, to=self._using)
         if found and not found[1].job_state.is_terminal:
             return JobState.READY
-        self._id = UUID(self._handle._arrived().id)
-        if (state := result_waits.stand(self._id, using=self._using)) is None:
-            raise self._undelivered(*found) if found else self._pruned()
+        self._id = UUID(self._handle._resolve_after_delivery().id)
+        if (state := result_waits.read_state(self._id, using=self._using)) is None:
+            raise self._undelivered_error(*found) if found else self._pruned_error()
         return state
 
-    def _undelivered(self, database: str, delivery: Job) -> JobPruned:
+    def _undelivered_error(self, database: str, delivery: Job) -> JobPruned:
         message = (
             f"There is no job {self._handle}: its delivery from the outbox in {database!r} was "
             f"{delivery.job_state.label}. Ask why(), and requeue that delivery if the job is still wanted."
         )
         return JobPruned(message, self._handle, None, None)
 
-    def _ended(self) -> JobResult | None:
+    def _result_or_raise(self) -> JobResult | None:
         try:
             result = self._handle.get_result()
         except TaskResultDoesNotExist:
-            raise self._pruned() from None
+            raise self._pruned_error() from None
         message = f"Job {self._handle} is {result.state.label}: {result.cause}"
         match result.state:
             case JobState.SUCCEEDED:
@@ -173,9 +173,11 @@ class _Wait:
                 raise JobFailed(message, self._handle, result)
         return None  # the job was requeued between the two reads
 
-    def _pruned(self) -> JobPruned:
-        latest, settled_as = _latest(self._handle, self._using)
-        if settled_as is None and pruned_outcomes.succeeded([self._id], deliveries=False, using=self._using):
+    def _pruned_error(self) -> JobPruned:
+        latest, settled_as = _latest_generation(self._handle, self._using)
+        if settled_as is None and pruned_outcomes.find_succeeded(
+            [self._id], deliveries=False, using=self._using
+        ):
             settled_as = JobState.SUCCEEDED
         message = f"There is no job {self._handle} any more: it was pruned, or its enqueue was rolled back."
         if settled_as is not None:
@@ -184,7 +186,7 @@ class _Wait:
             message += f" The latest generation of its key is {latest.generation}: job {latest.id}."
         return JobPruned(message, self._handle, latest, settled_as)
 
-    def tries_to_listen(self) -> bool:
+    def should_listen(self) -> bool:
         """Whether to start listening now instead of pausing. Raises WaitTimeout if the time is up."""
         now = self._shell.monotonic()
         if self._pacing.is_over(now):
@@ -195,20 +197,22 @@ class _Wait:
                 self._handle,
                 self._state,
             )
-        return not self._listening and self._pacing.tries_to_listen(now)
+        return not self._listening and self._pacing.should_try_listening(now)
 
     def listen(self) -> None:
         """Try to listen for the job's end. Poll afterwards, because the job may have ended just before."""
         try:
             if self._listener is None:
-                self._take(result_waits.EndListener.lent(self._alias or self._using))
-            self._listening = self._listener is not None and result_waits.mark(self._id, using=self._using)
+                self._keep_listener(result_waits.EndListener.try_open(self._alias or self._using))
+            self._listening = self._listener is not None and result_waits.mark_awaited(
+                self._id, using=self._using
+            )
         except Exception:
-            self._lost()
+            self._fall_back_to_polling()
 
-    def _take(self, listener: result_waits.EndListener | None) -> None:
+    def _keep_listener(self, listener: result_waits.EndListener | None) -> None:
         with self._lock:
-            if listener is not None and self._over:
+            if listener is not None and self._finished:
                 listener.close()
             else:
                 self._listener = listener
@@ -222,7 +226,7 @@ class _Wait:
         try:
             self._listener.wait_for(self._id, seconds)
         except Exception:
-            self._lost()
+            self._fall_back_to_polling()
 
     async def apause(self) -> None:
         """The async version of ``pause``."""
@@ -232,9 +236,9 @@ class _Wait:
             return
         loop, heard = asyncio.get_running_loop(), asyncio.Event()
         try:
-            loop.add_reader(listener, self._hear, listener, loop, heard)
+            loop.add_reader(listener, self._on_readable, listener, loop, heard)
         except NotImplementedError:  # not every event loop watches sockets
-            self._lost()
+            self._fall_back_to_polling()
             return
         try:
             with contextlib.suppress(TimeoutError):
@@ -244,24 +248,24 @@ class _Wait:
             if self._listening:
                 loop.remove_reader(listener)
 
-    def _hear(
+    def _on_readable(
         self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
     ) -> None:
         """Read pending notifications, and set ``heard`` if the job has ended or the connection has failed."""
         try:
-            if listener.hears_of(self._id):
+            if listener.has_received_end(self._id):
                 heard.set()
         except Exception:
             # Remove the reader immediately: the lost connection's file descriptor may soon be reused.
             loop.remove_reader(listener)
-            self._lost()
+            self._fall_back_to_polling()
             heard.set()
 
     def _next_pause(self) -> float:
         now, chance = self._shell.monotonic(), self._shell.chance()
-        return self._pacing.pause(now, listening=self._listening, chance=chance)
+        return self._pacing.next_pause_seconds(now, listening=self._listening, chance=chance)
 
-    def _lost(self) -> None:
+    def _fall_back_to_polling(self) -> None:
         logger.debug("action=notify_failed job=%s: the wait continues by polling", self._id, exc_info=True)
         self._stop_listening()
 
@@ -275,12 +279,16 @@ class _Wait:
 def _listening_alias(using: str) -> str | None:
     """Return the alias to listen on, or None."""
     alias = alias_to_listen(using)
-    return None if alias is None or cannot_listen(alias) else alias
+    return None if alias is None or why_cannot_listen(alias) else alias
 
 
-def _latest(handle: JobHandle, using: str) -> tuple[JobHandle | None, JobState | None]:
+def _latest_generation(handle: JobHandle, using: str) -> tuple[JobHandle | None, JobState | None]:
     """Return the latest generation of a pruned job's key, and how the job itself ended, if that is known."""
-    found = None if handle.key is None else result_waits.newest(handle.queue, handle.key, using=using)
+    found = (
+        None
+        if handle.key is None
+        else result_waits.read_latest_generation(handle.queue, handle.key, using=using)
+    )
     if found is None:
         return None, None
     latest = replace(

@@ -9,10 +9,10 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from django_backwave import __version__
 from django_backwave.client.context import JobContext
-from django_backwave.client.jobs import adopt
+from django_backwave.client.jobs import as_backwave_task
 from django_backwave.compat import AnyTask
 from django_backwave.contrib import tracing
-from django_backwave.core.bridge import trace_in
+from django_backwave.core.bridge import trace_headers_in
 
 _tracer = trace.get_tracer("django_backwave", __version__)
 _propagator = TraceContextTextMapPropagator()
@@ -21,27 +21,27 @@ _propagator = TraceContextTextMapPropagator()
 def on_enqueue(task: AnyTask) -> dict[str, Any]:
     """The hook for ``BACKWAVE["ON_ENQUEUE"]``. It never refuses an enqueue."""
     carrier: dict[str, str] = {}
-    with tracing.harmless("the job is enqueued without a trace"):
-        attributes = tracing.attributes("enqueue", adopt(task).job_name, task.queue_name)
+    with tracing.suppress_and_log("the job is enqueued without a trace"):
+        attributes = tracing.messaging_attributes("enqueue", as_backwave_task(task).job_name, task.queue_name)
         with _tracer.start_as_current_span(
             f"enqueue {task.queue_name}", kind=trace.SpanKind.PRODUCER, attributes=attributes
         ):
             _propagator.inject(carrier)
-    return tracing.headers("traceparent", carrier.get("traceparent"))
+    return tracing.trace_headers("traceparent", carrier.get("traceparent"))
 
 
 @contextmanager
 def around(context: JobContext) -> Iterator[None]:
     """The hook for ``BACKWAVE["AROUND"]``. It never fails a job."""
-    with tracing.attempt(context, _begin):
+    with tracing.trace_attempt(context, _start_attempt_span):
         yield
 
 
-def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
-    enqueue = _propagator.extract(trace_in(context.headers))
+def _start_attempt_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+    enqueue = _propagator.extract(trace_headers_in(context.headers))
     origin = trace.get_current_span(enqueue).get_span_context()
-    joins = tracing.continues(context) and not trace.get_current_span().get_span_context().is_valid
-    name, attributes = tracing.of_run(context)
+    joins = tracing.joins_enqueue_trace(context) and not trace.get_current_span().get_span_context().is_valid
+    name, attributes = tracing.describe_attempt_span(context)
     span = stack.enter_context(
         _tracer.start_as_current_span(
             name,

@@ -1,6 +1,6 @@
 """Exports the database's metrics to Prometheus. Any process can report for all workers.
 
-The gauges cover the ``MOST_QUEUES`` queues that are furthest behind. The counts of dead letters are left out
+The gauges cover the ``MAX_QUEUES`` queues that are furthest behind. The counts of dead letters are left out
 if there are too many to count.
 """
 
@@ -17,14 +17,14 @@ from prometheus_client.registry import Collector
 from django_backwave.amqp import receivers
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
-from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, summed, upper_bound
+from django_backwave.core.tally import DIFFERENT, MAX_QUEUES, SAME, UNTIMED, bucket_upper_bound, sum_by_key
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import consumers_of
-from django_backwave.monitoring.health import with_kept_dead
-from django_backwave.monitoring.needs_attention import without_echoes
-from django_backwave.monitoring.reads.lane_waits import Cause
-from django_backwave.monitoring.reads.metrics import Figures
-from django_backwave.store.database.aliases import watched
+from django_backwave.monitoring.findings import count_consumers_by_queue
+from django_backwave.monitoring.health import metrics_with_cached_dead_counts
+from django_backwave.monitoring.needs_attention import root_causes_only
+from django_backwave.monitoring.reads.lane_waits import WaitCause
+from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.reads import tally
 
 #: The type, the labels besides "database", and the help text of each metric.
@@ -96,80 +96,84 @@ class BackWaveCollector(Collector):
             with ThreadPoolExecutor(1) as thread:
                 return thread.submit(self.collect).result()
         metrics = dict(zip(METRICS, self.describe(), strict=True))
-        for using in watched():
-            for (name, suffix, *values), value in self._read(using).items():
+        for using in aliases_with_jobs():
+            for (name, suffix, *values), value in self._read_samples(using).items():
                 labels = dict(zip(METRICS[name][1], values, strict=False), database=using)
                 metrics[name].add_sample(f"backwave_{name}{suffix}", labels, value)
         return list(metrics.values())
 
-    def _read(self, using: str) -> dict[Series, float]:
+    def _read_samples(self, using: str) -> dict[Series, float]:
         was_closed = connections[using].connection is None
-        metrics = with_kept_dead(using)
-        found = metrics.read(lambda: dict(_gauges(metrics)) | self._never_falling(metrics))
+        metrics = metrics_with_cached_dead_counts(using)
+        found = metrics.read(lambda: dict(_gauge_samples(metrics)) | self._monotonic_totals(metrics))
         if was_closed:  # prometheus_client's server has a thread per scrape, and Django wouldn't close it
             connections[using].close()
-        return {} if metrics.absent else (found or {}) | {("up", ""): found is not None}
+        return {} if metrics.lacks_tables else (found or {}) | {("up", ""): found is not None}
 
-    def _never_falling(self, metrics: Figures) -> dict[Series, float]:
+    def _monotonic_totals(self, metrics: Metrics) -> dict[Series, float]:
         """Return totals that never decrease, not even after a failover: Prometheus would assume a reset to 0.
 
         So after resetting the counters by deleting the rows of ``Tally``, restart the web processes too.
         """
         totals = {}
-        for series, [value] in summed((series, [value]) for series, value in _totals(metrics)).items():
+        for series, [value] in sum_by_key(
+            (series, [value]) for series, value in _counter_samples(metrics)
+        ).items():
             with self._lock:
                 key = metrics.using, series
                 totals[series] = self._highest[key] = max(value, self._highest.get(key, 0))
         return totals
 
 
-def _declared(metrics: Figures) -> set[tuple[str, str]]:
+def _declared_queues_and_names(metrics: Metrics) -> set[tuple[str, str]]:
     discovery.discover_if_possible()
     return {(task.queue_name, task.job_name) for task in registry.tasks() if metrics.is_main}
 
 
-def _gauges(metrics: Figures) -> Iterator[tuple[Series, float]]:
-    found = list(rules.found(metrics, rules.WATCHED))
+def _gauge_samples(metrics: Metrics) -> Iterator[tuple[Series, float]]:
+    found = list(rules.find_concerns(metrics, rules.MONITORED_RULES))
     concerns = list(filter(rules.needs_attention, found))
     by_rule = Counter(each.rule for each in concerns)
-    yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.WATCHED)
+    yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.MONITORED_RULES)
     yield from Counter(
-        ("problems", "", each.rule, each.queue or "") for each in without_echoes(concerns)
+        ("problems", "", each.rule, each.queue or "") for each in root_causes_only(concerns)
     ).items()
     unserved = {each.queue for each in found if each.word == "unserved" and not each.excused}
     is_counted = not any(counts.more for counts in metrics.dead.values())
-    for queue in metrics.queues(queue for queue, _ in _declared(metrics))[:MOST_QUEUES]:
+    for queue in metrics.queues(queue for queue, _ in _declared_queues_and_names(metrics))[:MAX_QUEUES]:
         backlog = metrics.backlog(queue)
         states = {name: getattr(backlog, name).value for name in ("due", "later", "limited", "after", "held")}
         states["running"] = metrics.running[queue]
         states |= {
-            state.name.lower(): metrics.dead_in(queue, state).value for state in GIVEN_UP if is_counted
+            state.name.lower(): metrics.dead_count(queue, state).value for state in GIVEN_UP if is_counted
         }
         yield from ((("queue_jobs", "", queue, state), count) for state, count in states.items())
-        yield ("queue_oldest_due_age_seconds", "", queue), metrics.ages.get(queue, 0)
+        yield ("queue_oldest_due_age_seconds", "", queue), metrics.due_ages.get(queue, 0)
         yield ("queue_paused", "", queue), queue in metrics.paused.queues
         yield ("queue_unserved", "", queue), queue in unserved
     for wait in reversed(metrics.lane_waits):  # reversed, so that the longest wait overwrites the others
-        if wait.cause is not Cause.WORKERS:
+        if wait.cause is not WaitCause.WORKERS:
             yield ("limit_oldest_wait_seconds", "", wait.queue, wait.limit, wait.cause.value), wait.age
     yield ("messages_oldest_age_seconds", ""), metrics.unsent.age if metrics.unsent else 0
     yield ("outbox_oldest_age_seconds", ""), metrics.undelivered.age if metrics.undelivered else 0
-    yield from ((("consumers", "", queue), count) for queue, count in consumers_of(metrics).items())
+    yield from (
+        (("consumers", "", queue), count) for queue, count in count_consumers_by_queue(metrics).items()
+    )
     busy, slots = metrics.slots
     yield ("workers", "", "alive"), len(metrics.workers)
-    yield ("workers", "", "silent"), len(metrics.silent)
+    yield ("workers", "", "silent"), len(metrics.silent_workers)
     yield ("worker_slots", "", "busy"), busy
     yield ("worker_slots", "", "free"), slots - busy
 
 
-def _totals(metrics: Figures) -> Iterator[tuple[Series, float]]:
+def _counter_samples(metrics: Metrics) -> Iterator[tuple[Series, float]]:
     """Yield the increments of each counter. The caller sums those of the same series."""
-    rows = tally.totals(using=metrics.using)
+    rows = tally.all_time_totals(using=metrics.using)
     # Start each series at 0. One that starts higher shows no increase, so its first failures raise no alert.
-    for pair in sorted(_declared(metrics) | {row[:2] for row in rows}):
+    for pair in sorted(_declared_queues_and_names(metrics) | {row[:2] for row in rows}):
         yield from ((("attempts", "_total", *pair, outcome.value), 0) for outcome in AttemptOutcome)
     copies = {queue: {SAME: 0, DIFFERENT: 0} for queue in receivers.declared()}
-    for queue, found in (copies | tally.copies(using=metrics.using)).items():
+    for queue, found in (copies | tally.duplicate_message_counts(using=metrics.using)).items():
         yield from ((("message_copies", "_total", queue, content), count) for content, count in found.items())
     counts: Counter[tuple[str, int]] = Counter()
     times: Counter[tuple[str, int]] = Counter()
@@ -182,7 +186,7 @@ def _totals(metrics: Figures) -> Iterator[tuple[Series, float]]:
             times[name, bucket] += seconds
     for (name, bucket), count in counts.items():
         for bound in BUCKETS:
-            yield ("run_seconds", "_bucket", name, str(upper_bound(bound))), count * (bucket <= bound)
+            yield ("run_seconds", "_bucket", name, str(bucket_upper_bound(bound))), count * (bucket <= bound)
         yield ("run_seconds", "_bucket", name, "+Inf"), count
         yield ("run_seconds", "_count", name), count
         yield ("run_seconds", "_sum", name), times[name, bucket]

@@ -21,57 +21,63 @@ import sentry_sdk
 import sentry_sdk.scope
 import sentry_sdk.tracing_utils
 
-from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
+from django_backwave.base.internal_signals import GivenUpJob, job_given_up, reporting_attempt
 from django_backwave.client.context import JobContext
 from django_backwave.compat import AnyTask, tasks_logger
 from django_backwave.contrib import tracing
-from django_backwave.core.bridge import MESSAGES, RECEIVE, trace_in
-from django_backwave.worker.suppress_tracing import QUIET_TRACE, own_baggage
+from django_backwave.core.bridge import MESSAGES, RECEIVE, trace_headers_in
+from django_backwave.worker.suppress_tracing import UNSAMPLED_TRACE_ID, sentry_baggage_header
 
 _HEADER = "sentry-trace"
-_PARENT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})(-[01])?")
+_TRACE_HEADER_PATTERN = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})(-[01])?")
 _OPERATION = "queue.process"
 
 #: The loggers that write an ERROR about the end of an attempt.
-_TELLERS = ("django_backwave.worker", tasks_logger.name, "celery.worker.request")
+_ATTEMPT_ERROR_LOGGERS = ("django_backwave.worker", tasks_logger.name, "celery.worker.request")
 
 #: The SDK without type checks, for the calls that not every version has.
 _sdk: Any = sentry_sdk
-_IS_2 = sentry_sdk.VERSION.startswith("2.")
+_IS_SDK_2 = sentry_sdk.VERSION.startswith("2.")
 
 
 def on_enqueue(task: AnyTask) -> dict[str, Any]:
     """The hook for ``BACKWAVE["ON_ENQUEUE"]``. Sentry's SDK makes the span of the enqueue itself."""
-    with tracing.harmless("the job is enqueued without a trace"):
+    with tracing.suppress_and_log("the job is enqueued without a trace"):
         parent = sentry_sdk.get_traceparent() or ""
-        span = (_sdk.traces if _streams() else _sdk).get_current_span()
+        span = (_sdk.traces if _uses_span_streaming() else _sdk).get_current_span()
         # Outside a span, the whole process shares one trace id, and a schedule's job would never be sampled.
-        if span is not None and _PARENT.fullmatch(parent) and not parent.startswith(QUIET_TRACE):
+        if (
+            span is not None
+            and _TRACE_HEADER_PATTERN.fullmatch(parent)
+            and not parent.startswith(UNSAMPLED_TRACE_ID)
+        ):
             # Only a RabbitMQ message needs the baggage that names the sender's organisation.
-            return tracing.headers(_HEADER, parent) | (own_baggage() if task.queue_name == MESSAGES else {})
+            return tracing.trace_headers(_HEADER, parent) | (
+                sentry_baggage_header() if task.queue_name == MESSAGES else {}
+            )
     return {}
 
 
 @contextmanager
 def around(context: JobContext) -> Iterator[None]:
     """The hook for ``BACKWAVE["AROUND"]``. Each attempt gets its own tags and breadcrumbs."""
-    with tracing.attempt(context, _begin):
+    with tracing.trace_attempt(context, _start_attempt_trace):
         yield
 
 
-def _streams() -> bool:
+def _uses_span_streaming() -> bool:
     """Whether the SDK has spans without transactions: 3.x always, and a late 2.x if the project asks."""
-    if not _IS_2:
+    if not _IS_SDK_2:
         return True
     asked = getattr(sentry_sdk.tracing_utils, "has_span_streaming_enabled", None)
     return asked is not None and bool(asked(sentry_sdk.get_client().options))
 
 
-def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
+def _start_attempt_trace(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
     job, scope = context._claimed, stack.enter_context(sentry_sdk.isolation_scope())
     scope.set_tag("backwave.job.name", job.name)
     scope.set_tag("backwave.job.id", str(job.job_id))
-    mark = (_span if _streams() else _transaction)(context, stack)
+    mark = (_start_span if _uses_span_streaming() else _start_transaction)(context, stack)
 
     def keep_scopes() -> None:
         # Fork the current scope, because it forgets the span when the span ends.
@@ -82,31 +88,31 @@ def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
     return mark
 
 
-def _origin(context: JobContext) -> re.Match[str] | None:
-    return _PARENT.fullmatch(str(context.headers.get(_HEADER)))
+def _parse_enqueue_trace(context: JobContext) -> re.Match[str] | None:
+    return _TRACE_HEADER_PATTERN.fullmatch(str(context.headers.get(_HEADER)))
 
 
-def _incoming(context: JobContext) -> dict[str, str]:
+def _headers_to_continue(context: JobContext) -> dict[str, str]:
     """Return the headers of the trace to continue. With none, the SDK starts a new one."""
-    if (origin := _origin(context)) is None or not tracing.continues(context):
+    if (origin := _parse_enqueue_trace(context)) is None or not tracing.joins_enqueue_trace(context):
         return {}
     if context._claimed.name.startswith(RECEIVE):
-        return trace_in(context.headers)  # the SDK decides by the sender's baggage
-    return {_HEADER: origin[0], **own_baggage()}
+        return trace_headers_in(context.headers)  # the SDK decides by the sender's baggage
+    return {_HEADER: origin[0], **sentry_baggage_header()}
 
 
-def _described(context: JobContext) -> tuple[str, dict[str, Any]]:
-    name, attributes = tracing.of_run(context)
+def _span_name_and_attributes(context: JobContext) -> tuple[str, dict[str, Any]]:
+    name, attributes = tracing.describe_attempt_span(context)
     attributes["messaging.message.retry.count"] = context.failures
-    if _IS_2 and (origin := _origin(context)):
+    if _IS_SDK_2 and (origin := _parse_enqueue_trace(context)):
         attributes["backwave.enqueue.trace_id"] = origin[1]  # 2.x has no links
     return name, attributes
 
 
-def _span(context: JobContext, stack: ExitStack) -> tracing.Mark:
-    (name, attributes), origin = _described(context), _origin(context)
-    links = {"links": [{"trace_id": origin[1], "span_id": origin[2]}]} if origin and not _IS_2 else {}
-    _sdk.traces.continue_trace(_incoming(context))
+def _start_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+    (name, attributes), origin = _span_name_and_attributes(context), _parse_enqueue_trace(context)
+    links = {"links": [{"trace_id": origin[1], "span_id": origin[2]}]} if origin and not _IS_SDK_2 else {}
+    _sdk.traces.continue_trace(_headers_to_continue(context))
     span = _sdk.traces.start_span(name=name, attributes=attributes | {"sentry.op": _OPERATION}, **links)
     stack.enter_context(span)
 
@@ -117,11 +123,11 @@ def _span(context: JobContext, stack: ExitStack) -> tracing.Mark:
     return mark
 
 
-def _transaction(context: JobContext, stack: ExitStack) -> tracing.Mark:
-    name, attributes = _described(context)
+def _start_transaction(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
+    name, attributes = _span_name_and_attributes(context)
     # An early 2.x would otherwise keep the thread's propagation context.
     _sdk.Scope.get_isolation_scope().set_new_propagation_context()
-    unstarted = _sdk.continue_trace(_incoming(context), op=_OPERATION, name=name, source="task")
+    unstarted = _sdk.continue_trace(_headers_to_continue(context), op=_OPERATION, name=name, source="task")
     transaction = stack.enter_context(_sdk.start_transaction(unstarted))
     transaction.set_status("ok")
     for key, value in attributes.items():
@@ -134,9 +140,9 @@ def _transaction(context: JobContext, stack: ExitStack) -> tracing.Mark:
     return mark
 
 
-def _report(job: GivenUp, **_: Any) -> None:
+def _report_dead_letter(job: GivenUpJob, **_: Any) -> None:
     """Create the single event for a dead letter, in the scopes of its attempt if the hook recorded them."""
-    with tracing.harmless("a job that was given up has no event"), ExitStack() as stack:
+    with tracing.suppress_and_log("a job that was given up has no event"), ExitStack() as stack:
         if job.scopes is None:
             stack.enter_context(sentry_sdk.isolation_scope()).set_new_propagation_context()
         else:
@@ -150,10 +156,10 @@ def _report(job: GivenUp, **_: Any) -> None:
             scope.fingerprint = ["backwave", job.name, job.outcome]
             sentry_sdk.capture_event({"level": "error", "message": f"{job.name} was given up: {job.cause}"})
         else:
-            _capture(job.error)
+            _capture_exception(job.error)
 
 
-def _capture(error: BaseException) -> None:
+def _capture_exception(error: BaseException) -> None:
     """Capture an exception, even a second time.
 
     Version 3.x captures an exception only once, but jobs can share one, such as that of a failed ``Future``.
@@ -165,10 +171,15 @@ def _capture(error: BaseException) -> None:
     sentry_sdk.capture_exception(error)
 
 
-def _sifted(event: Any, hint: Any) -> Any:
+def _filter_event(event: Any, hint: Any) -> Any:
     """Drop log events that duplicate a dead letter's event, and strip locals from the package's frames."""
     record = hint.get("log_record")
-    if record and record.name in _TELLERS and record.levelno >= logging.ERROR and reporting_attempt.get():
+    if (
+        record
+        and record.name in _ATTEMPT_ERROR_LOGGERS
+        and record.levelno >= logging.ERROR
+        and reporting_attempt.get()
+    ):
         return None
     for part in ("exception", "threads"):
         for value in (event.get(part) or {}).get("values") or ():
@@ -180,5 +191,5 @@ def _sifted(event: Any, hint: Any) -> Any:
 
 # With SDK 1.x this module reports nothing, so the events from log lines must not be dropped.
 if hasattr(sentry_sdk, "isolation_scope"):
-    given_up.connect(_report)
-    sentry_sdk.scope.add_global_event_processor(_sifted)
+    job_given_up.connect(_report_dead_letter)
+    sentry_sdk.scope.add_global_event_processor(_filter_event)

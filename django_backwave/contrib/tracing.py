@@ -14,16 +14,16 @@ from django_backwave.logs import get_logger
 logger = get_logger("tracing")
 
 #: Seconds after the enqueue for which its trace is assumed to be still open.
-OPEN_FOR = 600.0
+TRACE_OPEN_SECONDS = 600.0
 
-_BATCH = "trace-batch"
+_BATCH_HEADER = "trace-batch"
 
 #: Marks an attempt's span with its failure.
-type Mark = Callable[[BaseException], None]
+type FailureMarker = Callable[[BaseException], None]
 
 
 @contextmanager
-def harmless(consequence: str) -> Iterator[None]:
+def suppress_and_log(consequence: str) -> Iterator[None]:
     """Log and suppress any error in the block, because a tracing problem must never fail a job."""
     try:
         yield
@@ -32,14 +32,16 @@ def harmless(consequence: str) -> Iterator[None]:
 
 
 @contextmanager
-def attempt(context: JobContext, begin: Callable[[JobContext, ExitStack], Mark]) -> Iterator[None]:
+def trace_attempt(
+    context: JobContext, begin: Callable[[JobContext, ExitStack], FailureMarker]
+) -> Iterator[None]:
     """Wrap a handler in the contexts that ``begin`` puts on the stack.
 
     The stack never sees the handler's exception, because a tracing library would treat a snooze as an error.
     """
     stack, mark, failure = ExitStack(), None, None
     try:
-        with harmless("the handler runs without a span"):
+        with suppress_and_log("the handler runs without a span"):
             mark = begin(context, stack)
         yield
     except BaseException as error:
@@ -48,28 +50,28 @@ def attempt(context: JobContext, begin: Callable[[JobContext, ExitStack], Mark])
     finally:
         failure = context._notes.caught if failure is None else failure
         if mark is not None and failure is not None:
-            with harmless("the span does not show the failure"):
+            with suppress_and_log("the span does not show the failure"):
                 mark(failure)
         del failure  # its traceback holds this frame
-        with harmless("the span may be lost"):
+        with suppress_and_log("the span may be lost"):
             stack.close()
 
 
-def headers(name: str, parent: str | None) -> dict[str, Any]:
+def trace_headers(name: str, parent: str | None) -> dict[str, Any]:
     """Return a job's headers: only the parent's id, because visitors control baggage and trace state."""
     if not parent:
         return {}
-    return {name: parent, _BATCH: True} if batch_size.get() > 1 else {name: parent}
+    return {name: parent, _BATCH_HEADER: True} if batch_size.get() > 1 else {name: parent}
 
 
-def continues(context: JobContext) -> bool:
+def joins_enqueue_trace(context: JobContext) -> bool:
     """Whether an attempt joins the trace of its enqueue. If not, it starts a new trace with a link."""
     job = context._claimed
-    soon = (job.claimed_at - job.enqueued_at).total_seconds() < OPEN_FOR
-    return soon and not job.failures and _BATCH not in context.headers
+    soon = (job.claimed_at - job.enqueued_at).total_seconds() < TRACE_OPEN_SECONDS
+    return soon and not job.failures and _BATCH_HEADER not in context.headers
 
 
-def attributes(operation: str, name: str, queue: str) -> dict[str, Any]:
+def messaging_attributes(operation: str, name: str, queue: str) -> dict[str, Any]:
     """Return the attributes of an "enqueue" or a "run", by OpenTelemetry's conventions for messaging."""
     return {
         "messaging.system": "backwave",
@@ -80,11 +82,11 @@ def attributes(operation: str, name: str, queue: str) -> dict[str, Any]:
     }
 
 
-def of_run(context: JobContext) -> tuple[str, dict[str, Any]]:
+def describe_attempt_span(context: JobContext) -> tuple[str, dict[str, Any]]:
     """Return the name and the attributes of an attempt's span."""
     job = context._claimed
     own = {"messaging.message.id": str(job.job_id), "backwave.attempt": job.start_number}
-    return f"run {job.name}", attributes("run", job.name, job.queue) | own
+    return f"run {job.name}", messaging_attributes("run", job.name, job.queue) | own
 
 
 def is_failure(error: BaseException, context: JobContext) -> bool:

@@ -16,34 +16,34 @@ SCHEDULE_ID_LENGTH = 210
 RULE_LENGTH = 500
 
 #: The most occurrences that a schedule catches up on, and that ``upcoming()`` returns.
-MOST_OCCURRENCES = 1000
+MAX_OCCURRENCES = 1000
 
 #: The priorities that ``django.tasks`` allows.
-LOWEST = -100
-HIGHEST = 100
+MIN_PRIORITY = -100
+MAX_PRIORITY = 100
 
 #: The highest attempt number. A job that has reached it is never claimed again, as the column would overflow.
 LAST_ATTEMPT = 2**31 - 1
 
 #: The largest value of a place's ``fence`` and a limit's ``takes``. Only a manual edit can reach it, and the
 #: counter then starts over.
-LAST_COUNT = 2**63 - 1
+MAX_COUNTER = 2**63 - 1
 
 #: The largest number that the column of failures holds.
-MOST_FAILURES = 2**31 - 1
+MAX_FAILURES = 2**31 - 1
 
 #: The bounds for a lease, a timeout, the time until a job expires, and the time for which its key is taken.
-SHORTEST = 1
-LONGEST = 10**9
+MIN_SECONDS = 1
+MAX_SECONDS = 10**9
 
 #: If the database's clock goes back by at most this much, no row is corrected, and jobs just wait longer.
-STEP_BACK = 5.0
+CLOCK_TOLERANCE_SECONDS = 5.0
 
-MOST_TAGS = 50  # per enqueue, and per attempt
+MAX_TAGS = 50  # per enqueue, and per attempt
 KEPT_TAGS = 100  # per job
 
 PROGRESS_MESSAGE_LENGTH = 200
-PROGRESS_MOST = 10**15
+MAX_PROGRESS = 10**15
 
 #: The maximum size of a job's headers, in bytes of JSON.
 HEADERS_SIZE = 4 * 1024
@@ -51,23 +51,23 @@ HEADERS_SIZE = 4 * 1024
 #: How many attempts of a job are kept.
 KEPT_ATTEMPTS = 100
 
-MOST_PARENTS = 10_000  # per job
-MOST_PAIRS = 100_000  # pairs of parent and child that one call may write
+MAX_PARENTS = 10_000  # per job
+MAX_PAIRS = 100_000  # pairs of parent and child that one call may write
 
 #: A lane's name consists of a limit's name and a tenant's name.
 LIMIT_LENGTH = 140
 TENANT_LENGTH = 100
 
 #: The upper bounds of a limit's ``at_once``, ``starts`` and ``per`` (in seconds).
-MOST_AT_ONCE = 1000
-MOST_STARTS = 10**9
+MAX_AT_ONCE = 1000
+MAX_STARTS = 10**9
 LONGEST_PERIOD = 31 * 24 * 3600
 
 #: The most limits that one job may have.
-MOST_LIMITS = 10
+MAX_LIMITS = 10
 
 #: How long a handler may keep running after its attempt has ended, before monitoring reports it.
-LATE = 60.0
+LATE_HANDLER_SECONDS = 60.0
 
 #: Even a busy worker checks the head of its queue again within this time.
-SOON = 15.0
+HEAD_RECHECK_SECONDS = 15.0

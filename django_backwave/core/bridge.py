@@ -66,7 +66,7 @@ def is_json(content_type: str) -> bool:
     return media in ("", JSON, "text/json") or media.endswith("+json")
 
 
-def trace_in(headers: Mapping[str, Any]) -> dict[str, str]:
+def trace_headers_in(headers: Mapping[str, Any]) -> dict[str, str]:
     """Return the tracing headers, leaving out any that is longer than W3C allows."""
     found = ((name, headers.get(name)) for name in TRACE_HEADERS)
     return {name: value for name, value in found if isinstance(value, str) and len(value) <= 8192}
@@ -78,11 +78,11 @@ def received_id(source: str, message_id: str) -> UUID:
     return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
 
 
-def tried_id(received: UUID) -> UUID:
+def tried_marker_id(received: UUID) -> UUID:
     """Return the id of the row that records that a consumer has tried a redelivered message."""
     return received_id("", received.hex)  # no real source is empty
 
 
-def snooze_after(attempt: int, *, longest: float, jitter: float) -> float:
+def snooze_seconds(attempt: int, *, longest: float, jitter: float) -> float:
     """Return the delay before retrying an unavailable broker or database: about 2, 4, 8 seconds and so on."""
     return min(longest, 2.0 ** min(attempt, 20)) * (1 - jitter / 4)

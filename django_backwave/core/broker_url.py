@@ -23,17 +23,17 @@ def rabbitmq_from_url(url: str) -> dict[str, Any]:
         parts = urlsplit(url.strip())
         port, host = parts.port or _PORTS[parts.scheme], parts.hostname
     except (AttributeError, KeyError, ValueError):
-        raise _wrong("is not of this form") from None
+        raise _invalid_url_error("is not of this form") from None
     if not host or parts.scheme not in _PORTS or "@" in parts.path or parts.fragment:
-        raise _wrong("is not of this form")
+        raise _invalid_url_error("is not of this form")
     if parts.query:
-        raise _wrong("has options after a '?', which would be ignored. Remove them")
+        raise _invalid_url_error("has options after a '?', which would be ignored. Remove them")
     named = {"USER": parts.username, "PASSWORD": parts.password, "VHOST": parts.path[1:] or None}
     texts = {key: unquote(text) for key, text in named.items() if text is not None}
     return {"HOST": host, "PORT": port, "TLS": parts.scheme == "amqps", **texts}
 
 
-def _wrong(what: str) -> ValueError:
+def _invalid_url_error(what: str) -> ValueError:
     return ValueError(
         f"The URL for RabbitMQ {what}: write amqps://user:password@host:port/vhost, with %2F for a '/', %23 "
         "for a '#' and %3F for a '?' inside a part."

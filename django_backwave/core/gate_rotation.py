@@ -16,28 +16,28 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from django_backwave.core.limits import Gate, fence_at
+from django_backwave.core.limits import Gate, fencing_number_at
 
 #: How long a queue has the gate before another queue may ask for the turn.
-ASK_AFTER = 0.25
+ASK_AFTER_SECONDS = 0.25
 
 #: The shortest and the longest time, in seconds, between two claims of a queue that waits for its turn.
 SHORTEST_POLL = 0.025
 LONGEST_POLL = 0.5
 
 #: The longest time for which a start is reserved, unless the queue asks again.
-LONGEST_KEPT = 10.0
+MAX_RESERVED_SECONDS = 10.0
 
 #: Fractions of the time that a queue has waited.
 POLL_SHARE = 0.1  # the time until the queue's next claim
 DELAY_SHARE = 0.125  # how much later than planned that claim may come and still ask for the turn
-KEPT_SHARE = 0.5  # how long a start is reserved
+RESERVED_SHARE = 0.5  # how long a start is reserved
 
 #: A place stays reserved while its job waits at another gate, but only for this many seconds of each hour,
 #: because the job that holds the other gate may hang.
-LONGEST_IDLE = 600.0
+MAX_IDLE_SECONDS = 600.0
 
-_SECOND = 1_000_000
+_MICROS_PER_SECOND = 1_000_000
 
 
 class Turn(NamedTuple):
@@ -48,7 +48,7 @@ class Turn(NamedTuple):
     turn_until: int | None = None
 
 
-class Turns:
+class TurnTaker:
     """Takes turns on behalf of one limit's lanes in one queue, in one worker."""
 
     def __init__(self, name: str, *, asks_for_turns: bool) -> None:
@@ -58,12 +58,14 @@ class Turns:
         self._planned_at: float | None = None  # when the next claim is planned
         self.again_in = math.inf  # seconds from the last claim until then
 
-    def leave_kept(self, gates: Iterable[Gate]) -> None:
+    def apply_reservations(self, gates: Iterable[Gate]) -> None:
         """Reserve one start at each gate at which another queue has asked for the turn."""
         for gate in gates:
-            gate.kept = int(gate.row.turn != self._name and 0 < _kept_for(gate) <= LONGEST_KEPT)
+            gate.kept = int(
+                gate.row.turn != self._name and 0 < _reserved_seconds_left(gate) <= MAX_RESERVED_SECONDS
+            )
 
-    def taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
+    def turns_taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
         """Yield the turns to write for planned starts that use a reserved start or fill a shared gate.
 
         A queue that has a gate to itself writes its turn only once.
@@ -73,30 +75,32 @@ class Turns:
                 changes = gate.row.turn_until is not None
             else:
                 fills = gate.shared and gate.room(count + 1) == count
-                changes = fills and not gate.kept and _waited(gate) >= ASK_AFTER
+                changes = fills and not gate.kept and _seconds_since_turn(gate) >= ASK_AFTER_SECONDS
             if changes:
-                yield gate, Turn(self._name, fence_at(gate.at))
+                yield gate, Turn(self._name, fencing_number_at(gate.at))
 
-    def asked(self, routes: Collection[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
+    def turns_to_request(self, routes: Collection[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
         """Return the turns to ask for, if only other queues hold up a lane, and set ``again_in``."""
-        wanted = self._wanted(routes) if self._asks_for_turns else []
+        wanted = self._contested_gates(routes) if self._asks_for_turns else []
         shut = [gate for gate in wanted if not gate.room(1)]
         planned_at, self._planned_at = self._planned_at, None
         if not shut:
             # A worker that has just written its turn may lose the race for the start. Claim again soon, to
             # see who has won.
-            is_new = any(_waited(gate) < 2 * ASK_AFTER for gates in routes for gate in gates)
+            is_new = any(
+                _seconds_since_turn(gate) < 2 * ASK_AFTER_SECONDS for gates in routes for gate in gates
+            )
             self._waits_since = None
-            self.again_in = ASK_AFTER if is_new and self._asks_for_turns else math.inf
+            self.again_in = ASK_AFTER_SECONDS if is_new and self._asks_for_turns else math.inf
             return []
         now = shut[0].at.timestamp()
         self._waits_since = self._waits_since or now
-        waited = min(now - self._waits_since + ASK_AFTER, *map(_waited, shut))
-        self.again_in = min(max(SHORTEST_POLL, ASK_AFTER - waited, POLL_SHARE * waited), LONGEST_POLL)
+        waited = min(now - self._waits_since + ASK_AFTER_SECONDS, *map(_seconds_since_turn, shut))
+        self.again_in = min(max(SHORTEST_POLL, ASK_AFTER_SECONDS - waited, POLL_SHARE * waited), LONGEST_POLL)
         self._planned_at = now + self.again_in
-        keep = min(KEPT_SHARE * waited, LONGEST_KEPT)
+        keep = min(RESERVED_SHARE * waited, MAX_RESERVED_SECONDS)
         may_ask = (
-            waited >= ASK_AFTER
+            waited >= ASK_AFTER_SECONDS
             # A worker that claims later than planned had no free slot, and would leave a reserved place idle.
             and planned_at is not None
             and now - planned_at <= DELAY_SHARE * waited
@@ -106,12 +110,19 @@ class Turns:
         if not may_ask:
             return []
         return [
-            (gate, Turn(self._name, gate.row.turn_since, fence_at(gate.at) + int(keep * _SECOND)))
-            for gate in (wanted if (now - self._waits_since) % 3600 < LONGEST_IDLE else shut)
-            if not keep / 2 < _kept_for(gate) <= LONGEST_KEPT
+            (
+                gate,
+                Turn(
+                    self._name,
+                    gate.row.turn_since,
+                    fencing_number_at(gate.at) + int(keep * _MICROS_PER_SECOND),
+                ),
+            )
+            for gate in (wanted if (now - self._waits_since) % 3600 < MAX_IDLE_SECONDS else shut)
+            if not keep / 2 < _reserved_seconds_left(gate) <= MAX_RESERVED_SECONDS
         ]
 
-    def _wanted(self, routes: Iterable[Sequence[Gate]]) -> list[Gate]:
+    def _contested_gates(self, routes: Iterable[Sequence[Gate]]) -> list[Gate]:
         """Return the contested gates of the first lane that could start a job if it had the turn at them."""
         for gates in routes:
             shut = [gate for gate in gates if not gate.room(1)]
@@ -125,10 +136,10 @@ class Turns:
         return is_of_others and gate.shared and gate.numbers.at_once != 0 and gate.closed_for <= 0
 
 
-def _waited(gate: Gate) -> float:
+def _seconds_since_turn(gate: Gate) -> float:
     """Return the seconds since the turn last changed. A clock that was set back must not stop turns."""
-    return abs(fence_at(gate.at) - (gate.row.turn_since or 0)) / _SECOND
+    return abs(fencing_number_at(gate.at) - (gate.row.turn_since or 0)) / _MICROS_PER_SECOND
 
 
-def _kept_for(gate: Gate) -> float:
-    return ((gate.row.turn_until or 0) - fence_at(gate.at)) / _SECOND
+def _reserved_seconds_left(gate: Gate) -> float:
+    return ((gate.row.turn_until or 0) - fencing_number_at(gate.at)) / _MICROS_PER_SECOND

@@ -11,7 +11,7 @@ from uuid import UUID
 _DAY = timedelta(days=1)
 
 #: If the clock has gone back by more than this, a key ignores the timestamps written while it was ahead.
-FAR_BACK = timedelta(hours=1)
+LARGE_CLOCK_REWIND = timedelta(hours=1)
 
 #: A local time that daylight saving time skips is at most this long after the clock change.
 _LONGEST_JUMP = timedelta(hours=2)
@@ -36,10 +36,10 @@ class Window(StrEnum):
 
 
 #: The windows that never end once a generation has succeeded.
-LASTING = (Window.FOREVER, Window.UNLESS_FAILED)
+PERMANENT_WINDOWS = (Window.FOREVER, Window.UNLESS_FAILED)
 
 
-class Standing(Enum):
+class GenerationStage(Enum):
     """How far a generation has progressed."""
 
     PENDING = "pending"  # the job waits, and has never started
@@ -47,7 +47,7 @@ class Standing(Enum):
     SETTLED = "settled"  # the job has finished, or its row is gone
 
 
-class Call(NamedTuple):
+class OutboxCall(NamedTuple):
     """The time of an enqueue that comes through an outbox, and may therefore arrive after a later one."""
 
     at: datetime  # when the enqueue was called, by the outbox's clock
@@ -77,7 +77,7 @@ class Intent(NamedTuple):
     window: Window | float
     names: frozenset[str]
     occurrence: datetime | None = None
-    call: Call | None = None
+    call: OutboxCall | None = None
     owner: str | None = None
     write_aliases: WriteAliases = ()
     drops_expiry: bool = False
@@ -87,12 +87,12 @@ class Intent(NamedTuple):
         return Intent, self[:4]
 
 
-class Current(NamedTuple):
+class CurrentGeneration(NamedTuple):
     """The generation that a key refers to: the newest unfinished one, or else the newest."""
 
     name: str
-    standing: Standing
-    newest: Standing  # the stage of the newest generation
+    standing: GenerationStage
+    newest: GenerationStage  # the stage of the newest generation
     age: float  # seconds since the newest generation was enqueued
     occurrence: datetime | None = None  # the occurrence for which a schedule enqueued the newest generation
     overtaken: bool = False  # an enqueue that was called after this one has already been written
@@ -101,7 +101,7 @@ class Current(NamedTuple):
     @property
     def is_unfinished(self) -> bool:
         """Whether any generation of the key is unfinished."""
-        return self.standing is not Standing.SETTLED
+        return self.standing is not GenerationStage.SETTLED
 
 
 class Admission(Enum):
@@ -116,11 +116,11 @@ class Admission(Enum):
     UNLATCHED = "unlatched"  # refused: the generation does not wait for the parents given
 
 
-def decide(intent: Intent, current: Current | None) -> Admission:
+def decide_admission(intent: Intent, current: CurrentGeneration | None) -> Admission:
     """Return what to do with an enqueue. ``current`` is None if the key has no generation yet."""
     if current is not None and current.overtaken and current.name in intent.names:
         return Admission.RETURN
-    if current is None or is_over(intent, current):
+    if current is None or is_window_over(intent, current):
         return Admission.NEW
     if current.name not in intent.names:
         return Admission.TAKEN
@@ -129,14 +129,14 @@ def decide(intent: Intent, current: Current | None) -> Admission:
             return Admission.RETURN
         case OnConflict.NEW_GENERATION if not current.is_unfinished:
             return Admission.NEW
-        case OnConflict.REPLACE if current.standing is Standing.PENDING:
+        case OnConflict.REPLACE if current.standing is GenerationStage.PENDING:
             return Admission.REPLACE
         case OnConflict.REJECT:
             return Admission.DUPLICATE
     return Admission.BUSY if current.is_unfinished else Admission.DUPLICATE
 
 
-def is_over(intent: Intent, current: Current) -> bool:
+def is_window_over(intent: Intent, current: CurrentGeneration) -> bool:
     """Whether the key's window has ended by the time of this enqueue."""
     match window := intent.window:
         case Window.FOREVER:
@@ -146,24 +146,24 @@ def is_over(intent: Intent, current: Current) -> bool:
         case Window.UNFINISHED:
             return not current.is_unfinished
         case Window.PENDING:
-            return current.newest is not Standing.PENDING
+            return current.newest is not GenerationStage.PENDING
     if intent.occurrence and current.occurrence:  # compare occurrences, as workers may enqueue either late
-        return _is_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
+        return _is_window_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
 
 
-def rewound(enqueued_at: datetime, window: float, now: datetime) -> datetime:
+def rewound_window_start(enqueued_at: datetime, window: float, now: datetime) -> datetime:
     """Return the corrected start of a window whose generation has an enqueue time in the future.
 
     The true age is unknown, so the window restarts now, and no duplicate gets through. But if the clock was
     ahead by more than ``LARGE_CLOCK_REWIND`` plus the window, the window counts as over, so that no new work
     is lost.
     """
-    is_far = (enqueued_at - now - FAR_BACK).total_seconds() > window
-    return now - FAR_BACK - timedelta(seconds=window) if is_far else now
+    is_far = (enqueued_at - now - LARGE_CLOCK_REWIND).total_seconds() > window
+    return now - LARGE_CLOCK_REWIND - timedelta(seconds=window) if is_far else now
 
 
-def _is_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
+def _is_window_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
     """Whether a window fits between two occurrences. A window of days allows for an hour skipped by DST."""
     before = (earlier - _LONGEST_JUMP).astimezone(later.tzinfo)
     skipped = (later.utcoffset() or timedelta()) - (before.utcoffset() or timedelta())

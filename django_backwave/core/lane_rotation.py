@@ -6,18 +6,18 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
 
-from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, SHARE
+from django_backwave.core.driver.watermarks import HINT_LIFETIME_FACTOR, MAX_HINT_SECONDS
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.work import Claimed
 
 #: The most lanes that one claim reads.
-WIDTH = 1000
+MAX_LANES_PER_CLAIM = 1000
 
 #: About this many lanes per second are read before their gates are due to open, as an operator may open them.
-READ_AGAIN = 100
+REREADS_PER_SECOND = 100
 
 #: A start that takes this long gives its lane a position hint, so that later starts skip the rows it read.
-SLOW = 0.02
+SLOW_START_SECONDS = 0.02
 
 
 class LaneRotation:
@@ -43,7 +43,7 @@ class LaneRotation:
         return len(self._awake) + len(self._resting)
 
     @property
-    def awake(self) -> int:
+    def awake_count(self) -> int:
         """The number of lanes that are not resting."""
         return len(self._awake)
 
@@ -58,14 +58,14 @@ class LaneRotation:
         new = sorted({lane for lane in found if lane not in self._awake and lane not in self._resting})
         self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
 
-    def window(self, slots: int) -> list[str]:
+    def next_lanes(self, slots: int) -> list[str]:
         """Return the next lanes to read: a few at the start of a round, and many if those had few jobs."""
         if self.in_round:
-            return list(islice(self._awake, WIDTH))
-        self._wake()
-        return list(islice(self._awake, min(WIDTH, 2 * slots)))
+            return list(islice(self._awake, MAX_LANES_PER_CLAIM))
+        self._wake_rested_lanes()
+        return list(islice(self._awake, min(MAX_LANES_PER_CLAIM, 2 * slots)))
 
-    def _wake(self) -> None:
+    def _wake_rested_lanes(self) -> None:
         woken, now = self._for_the_round, self._monotonic()
         while self._for_longer and self._for_longer[0][0] <= now:
             woken.append(heapq.heappop(self._for_longer)[1])
@@ -73,7 +73,7 @@ class LaneRotation:
         self._awake.update(dict.fromkeys(woken))
         self._for_the_round, self._opens_at = [], math.inf
 
-    def served(self, lane: str) -> None:
+    def mark_served(self, lane: str) -> None:
         """Move a lane to the end of the rotation."""
         self._awake.move_to_end(lane)
 
@@ -84,8 +84,8 @@ class LaneRotation:
         del self._awake[lane]
         self._resting.add(lane)
         now = self._monotonic()
-        if opens_in and self._long_rests and len(self) > READ_AGAIN:
-            heapq.heappush(self._for_longer, (now + min(opens_in, len(self) / READ_AGAIN), lane))
+        if opens_in and self._long_rests and len(self) > REREADS_PER_SECOND:
+            heapq.heappush(self._for_longer, (now + min(opens_in, len(self) / REREADS_PER_SECOND), lane))
         else:
             self._for_the_round.append(lane)
             self._opens_at = min(self._opens_at, now + (opens_in or math.inf))
@@ -95,7 +95,7 @@ class LaneRotation:
         del self._awake[lane]
 
 
-class Hints:
+class LaneHints:
     """Position hints for lanes in which a start was slow. ``core/driver/watermarks.py`` explains why."""
 
     def __init__(self) -> None:
@@ -105,17 +105,17 @@ class Hints:
         """Drop the expired hints: a hint hides any job that has since appeared before its position."""
         self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
 
-    def of(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
+    def positions_for(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
         """Return the position of each given lane that has a hint."""
         return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
 
-    def started(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
+    def record_start(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
         """Move a lane's hint past a job that has started, or create a hint if the start was slow."""
-        if lane in self._hints or took >= SLOW:
+        if lane in self._hints or took >= SLOW_START_SECONDS:
             if lane in self._hints:
                 end = self._hints[lane][1]
             else:
-                end = began + min(SHARE * took, FROM_THE_HEAD_CAP)
+                end = began + min(HINT_LIFETIME_FACTOR * took, MAX_HINT_SECONDS)
             self._hints[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
 
     def drop(self, lane: str) -> bool:

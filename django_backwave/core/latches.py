@@ -62,7 +62,7 @@ class ParentInShard(Parent):
         return Parent, tuple(self)
 
 
-def placed(parent: Parent, database: str | None) -> Parent:
+def with_shard(parent: Parent, database: str | None) -> Parent:
     """Return the parent together with its shard, if ``database`` is known."""
     if database is None:
         return parent
@@ -71,7 +71,7 @@ def placed(parent: Parent, database: str | None) -> Parent:
     return located
 
 
-def in_another_shard(name: str, parent_id: UUID, there: str, here: str) -> str:
+def other_shard_message(name: str, parent_id: UUID, there: str, here: str) -> str:
     """Return the error message for a child whose parent is in another shard."""
     return (
         f"{name} goes to {here!r}, and can't come after the job {parent_id} in another shard, {there!r}. "
@@ -84,18 +84,18 @@ def in_another_shard(name: str, parent_id: UUID, there: str, here: str) -> str:
 type NewLatch = tuple[UUID, int | None, bool | None]
 
 
-def opens(if_failed: str, state: int) -> bool:
+def opens_latch(if_failed: str, state: int) -> bool:
     """Whether a parent in this state opens its child's latch."""
     return state == SUCCEEDED or (if_failed == IfFailed.RUN_ANYWAY and state in TERMINAL)
 
 
-def cancels(if_failed: str, state: int) -> bool:
+def cancels_child(if_failed: str, state: int) -> bool:
     """Whether a parent in this state cancels its child."""
     if if_failed == IfFailed.CANCEL:
         return state in TERMINAL and state != SUCCEEDED
     return if_failed == IfFailed.WAIT and state == CANCELLED
 
 
-def concerned(state: int) -> list[str]:
+def policies_triggered_by(state: int) -> list[str]:
     """Return the values of ``if_failed`` for which a parent in this state frees or cancels its child."""
-    return [str(each) for each in (*IfFailed, HOLD) if opens(each, state) or cancels(each, state)]
+    return [str(each) for each in (*IfFailed, HOLD) if opens_latch(each, state) or cancels_child(each, state)]

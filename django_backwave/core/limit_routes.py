@@ -27,7 +27,7 @@ class JobLimits(NamedTuple):
     turns_only: bool  # the job has ``turns`` and no limit
 
 
-class Routes:
+class LimitRoutes:
     """Looks up routes in the limits that one worker's code declares."""
 
     def __init__(self, by_job: Mapping[str, JobLimits]) -> None:
@@ -40,27 +40,27 @@ class Routes:
         """Whether the code gives this job name a limit or turns."""
         return name in self._by_job
 
-    def usual(self, lane: str) -> Route | None:
+    def usual_route(self, lane: str) -> Route | None:
         """Return the route of the jobs that this code puts into a lane; None if it puts none there."""
         tenant = tenant_of(lane)
         for limits in self._by_limit.get(limit_of(lane), ()):
-            if limits.each is None or can_give(limits.each, tenant):
-                return _route(limits, tenant)
+            if limits.each is None or can_format_tenant(limits.each, tenant):
+                return _build_route(limits, tenant)
         return None
 
-    def of_name(self, name: str, lane: str) -> Route:
+    def route_for_name(self, name: str, lane: str) -> Route:
         """Return the route of a job with this name, assuming that it belongs to the lane's tenant.
 
         If this code gives the name no limit, the job must still pass the limits of its lane.
         """
         if limits := self._by_job.get(name):
-            return _route(limits, tenant_of(lane))
-        return self.usual(lane) or (lane,)
+            return _build_route(limits, tenant_of(lane))
+        return self.usual_route(lane) or (lane,)
 
-    def of_job(self, job: Claimed) -> Route:
+    def route_for_job(self, job: Claimed) -> Route:
         """Return the route of a job, with the tenant derived from the job's arguments."""
         limits, lane = self._by_job.get(job.name), job.lane or ""
-        return self.of_name(job.name, limits.lane(job.payload) if limits and limits.each else lane)
+        return self.route_for_name(job.name, limits.lane(job.payload) if limits and limits.each else lane)
 
     def own_lane(self, name: str, payload: str, lane: str | None) -> str:
         """Return the lane in which this code puts a job. A job without a limit keeps its current lane."""
@@ -70,22 +70,22 @@ class Routes:
     def has_other_tenants(self, name: str, lane: str) -> bool:
         """Whether the job's ``each`` can't yield this lane's tenant, so that the lane may mix tenants."""
         limits = self._by_job.get(name)
-        return bool(limits and limits.each and not can_give(limits.each, tenant_of(lane)))
+        return bool(limits and limits.each and not can_format_tenant(limits.each, tenant_of(lane)))
 
-    def may_close(self, name: str) -> bool:
+    def may_close_limit(self, name: str) -> bool:
         """Whether a job's ``SlowDown`` closes its first limit."""
         return name in self._by_job and not self._by_job[name].turns_only
 
 
-def _route(limits: JobLimits, tenant: str) -> Route:
+def _build_route(limits: JobLimits, tenant: str) -> Route:
     return tuple(lane_of(name, tenant) for name in limits.names)
 
 
-def can_give(each: str, tenant: str) -> bool:
+def can_format_tenant(each: str, tenant: str) -> bool:
     """Whether the format string ``each`` yields this tenant for some arguments."""
-    return bool(tenant) and fnmatchcase(tenant, _pattern(each))
+    return bool(tenant) and fnmatchcase(tenant, _glob_pattern(each))
 
 
 @cache
-def _pattern(each: str) -> str:
+def _glob_pattern(each: str) -> str:
     return "".join(escape(fixed) + "*" * (field is not None) for fixed, field, *_ in Formatter().parse(each))

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.bounds import LAST_COUNT
+from django_backwave.core.bounds import MAX_COUNTER
 
 
 def lane_of(limit: str, who: str = "") -> str:
@@ -34,7 +34,7 @@ def tenant_of(lane: str) -> str:
     return lane.partition("/")[2]
 
 
-class Head(NamedTuple):
+class LaneHead(NamedTuple):
     """The next job of a lane."""
 
     lane: str
@@ -43,7 +43,7 @@ class Head(NamedTuple):
     due_at: datetime
 
 
-class Numbers(NamedTuple):
+class LimitNumbers(NamedTuple):
     """The concurrency and rate that a gate allows. None means unlimited."""
 
     at_once: int | None = None
@@ -65,7 +65,7 @@ class LimitRule(NamedTuple):
     """A limit as code declares it."""
 
     each: bool  # whether the limit counts per tenant
-    numbers: Numbers
+    numbers: LimitNumbers
     jobs: tuple[str, ...] = ()  # the names of the jobs that must pass it
     was: tuple[str, ...] = ()  # the limit's former names, if it is named after a job that has aliases
     formats: tuple[str, ...] = ()  # the format strings that derive tenants from a job's arguments
@@ -93,12 +93,12 @@ class LimitRow(NamedTuple):
     @property
     def next_takes(self) -> int:
         """The value of ``takes`` after one more write. That column is the version number of ``spent``."""
-        return self.takes % LAST_COUNT + 1
+        return self.takes % MAX_COUNTER + 1
 
-    def over(self, numbers: Numbers) -> Numbers:
+    def apply_overrides(self, numbers: LimitNumbers) -> LimitNumbers:
         """Return ``numbers`` with an operator's overrides from this row. ``at_once=0`` is not overridden."""
         at_once = numbers.at_once if self.set_at_once is None or numbers.at_once == 0 else self.set_at_once
-        return Numbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
+        return LimitNumbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
 
 
 class PlaceRow(NamedTuple):
@@ -124,7 +124,7 @@ class Gate:
     def __init__(
         self,
         row: LimitRow,
-        numbers: Numbers,
+        numbers: LimitNumbers,
         places: Sequence[PlaceRow],
         at: datetime,
         *,
@@ -134,7 +134,7 @@ class Gate:
         """``shared``: the gate applies to all tenants. ``has_row``: ``row`` exists in the database."""
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
-        self.rate, self.least_fence = numbers.rate, fence_at(at)
+        self.rate, self.least_fence = numbers.rate, fencing_number_at(at)
         self.held = sum(place.held for place in places)
         # Starts reserved for another queue that has asked for its turn; see ``gate_rotation.py``.
         self.kept = 0
@@ -196,10 +196,12 @@ class LimitSnapshot(NamedTuple):
                 key = lane if rule.each else rule.key
                 if key not in gates:
                     row = self.rows.get(key) or LimitRow(key, self.at)
-                    numbers = row.over(rule.over(Numbers(rule.at_once, rule.starts, rule.per)))
+                    numbers = row.apply_overrides(
+                        rule.apply_overrides(LimitNumbers(rule.at_once, rule.starts, rule.per))
+                    )
                     gates[key] = Gate(
                         row,
-                        numbers if paced else Numbers(numbers.at_once),
+                        numbers if paced else LimitNumbers(numbers.at_once),
                         places[key],
                         self.at,
                         shared=not rule.each or rule.set_at_once == 0,
@@ -209,7 +211,7 @@ class LimitSnapshot(NamedTuple):
         return found
 
 
-def allot(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[str]) -> list[str]:
+def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[str]) -> list[str]:
     """Give free slots to lanes in turn, as far as all their gates allow, and return the lane of each slot.
 
     The lanes in ``once`` get at most one slot.
@@ -237,14 +239,14 @@ class Grant(NamedTuple):
     fencing_number: int | None  # given to the job and written to all its places; None without places
 
     @classmethod
-    def of(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
+    def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
         """Return a grant for these places, with a fencing number above all their earlier ones."""
-        above = [place.fence + 1 for place in places if place.fence < LAST_COUNT]
+        above = [place.fence + 1 for place in places if place.fence < MAX_COUNTER]
         fence = max([gates[0].least_fence, *above]) if places else None
         return cls(lane, gates, places, [gate for gate in gates if gate.rate], fence)
 
 
-def fence_at(at: datetime) -> int:
+def fencing_number_at(at: datetime) -> int:
     """Return the lowest fencing number for a timestamp, which is its Unix time in microseconds.
 
     Because the numbers follow the clock, they keep rising even after a place's row was pruned.

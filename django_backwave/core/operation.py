@@ -4,10 +4,10 @@ import hashlib
 from enum import StrEnum
 
 #: How long a prepared enqueue may be carried out, unless it has its own deadline.
-DEADLINE = 300.0
+DEFAULT_DEADLINE_SECONDS = 300.0
 
 #: Seconds for which an operation is remembered after its deadline.
-REMEMBERED = 24 * 3600.0
+REMEMBER_SECONDS = 24 * 3600.0
 
 #: The cause of the row that keeps an enqueue from being applied too late.
 RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"

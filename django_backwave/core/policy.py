@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import MAX_SECONDS
 
 #: The minimum delay before a retry, in seconds, so that a failing job can't spin.
 SHORTEST_DELAY = 1.0
 
 #: The bounds, in seconds, of the wait before an unroutable job is offered to workers again.
-UNROUTABLE_FIRST = 5.0
-UNROUTABLE_CAP = 60.0
+MIN_UNROUTABLE_DELAY = 5.0
+MAX_UNROUTABLE_DELAY = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,7 @@ class Backoff:
 
     def __post_init__(self) -> None:
         """Refuse numbers that give no sensible delay."""
-        for name, least, most in (("base", 0, LONGEST), ("cap", 0, LONGEST), ("jitter", 0, 1)):
+        for name, least, most in (("base", 0, MAX_SECONDS), ("cap", 0, MAX_SECONDS), ("jitter", 0, 1)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int | float):
                 raise TypeError(f"Backoff {name} must be a number of seconds, got {value!r}.")
@@ -54,7 +54,9 @@ class Backoff:
     @classmethod
     def of_row(cls, base: float, cap: float, jitter: float) -> Backoff:
         """Return a row's backoff. Clamp invalid numbers, so that an edited row can't stop a worker."""
-        return cls(base=_clamped(base, LONGEST), cap=_clamped(cap, LONGEST), jitter=_clamped(jitter, 1))
+        return cls(
+            base=_clamped(base, MAX_SECONDS), cap=_clamped(cap, MAX_SECONDS), jitter=_clamped(jitter, 1)
+        )
 
     def delay(self, failures: int, *, jitter: float) -> float:
         """Return the seconds to wait after the given number of failures (1 or more).
@@ -66,7 +68,7 @@ class Backoff:
         return max(SHORTEST_DELAY, full * (1.0 - self.jitter * jitter))
 
 
-def duration(value: object, *, least: float = 0.0, below: float = 1e300) -> float | None:
+def seconds_in_range(value: object, *, least: float = 0.0, below: float = 1e300) -> float | None:
     """Convert a number or a timedelta to seconds. Return None for another type, or a value out of range."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds < below:
@@ -79,7 +81,7 @@ def delay_seconds(word: str, delay: float | timedelta) -> float:
 
     Raises TypeError if it is neither a number nor a timedelta, and ValueError if it is out of range.
     """
-    seconds = duration(delay, least=SHORTEST_DELAY, below=LONGEST)
+    seconds = seconds_in_range(delay, least=SHORTEST_DELAY, below=MAX_SECONDS)
     if seconds is not None:
         return seconds
     if isinstance(delay, bool) or not isinstance(delay, int | float | timedelta):
@@ -93,5 +95,5 @@ def _clamped(value: float, most: float) -> float:
 
 def routing_delay(unroutable_for: float, *, jitter: float) -> float:
     """Return the seconds until a job that no worker could route is offered again."""
-    full = min(UNROUTABLE_CAP, max(UNROUTABLE_FIRST, unroutable_for))
+    full = min(MAX_UNROUTABLE_DELAY, max(MIN_UNROUTABLE_DELAY, unroutable_for))
     return full * (1.0 - 0.2 * jitter)

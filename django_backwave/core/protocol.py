@@ -43,12 +43,12 @@ class Report(NamedTuple):
         """Whether the handler has declared this failure as expected, so that error trackers ignore it."""
         return isinstance(self.outcome, Failed) and self.outcome.expected
 
-    def as_written(self, verdict: Verdict) -> Report:
+    def as_written(self, verdict: SettleVerdict) -> Report:
         """Return the report as the store wrote it: a failure, if the database refused the outcome."""
-        return self._replace(outcome=DATA_REFUSED) if verdict is Verdict.REFUSED else self
+        return self._replace(outcome=DATA_REFUSED) if verdict is SettleVerdict.REFUSED else self
 
 
-class Verdict(Enum):
+class SettleVerdict(Enum):
     """What a settle did with one report."""
 
     #: The outcome is written as reported.
@@ -131,7 +131,7 @@ class ClaimAnswered:
 
 
 @dataclass(frozen=True, slots=True)
-class Began:
+class TimeoutStarted:
     """A handler with a timeout has started, and may run for ``timeout`` seconds from now."""
 
     now: float
@@ -156,7 +156,7 @@ class Withdrawn:
 
 
 @dataclass(frozen=True, slots=True)
-class Completed:
+class AtomicCommitted:
     """A handler's atomic block has recorded its success; the handler's code still runs."""
 
     now: float
@@ -168,7 +168,7 @@ class Settled:
     """The store answered a settle, one verdict for each report."""
 
     now: float
-    verdicts: Mapping[AttemptKey, Verdict]
+    verdicts: Mapping[AttemptKey, SettleVerdict]
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ class Renewed:
 
 
 @dataclass(frozen=True, slots=True)
-class Recounted:
+class FailuresRecounted:
     """A handler with steps has changed its job's count of earlier failures, or its ``max_attempts``."""
 
     now: float
@@ -191,7 +191,7 @@ class Recounted:
 
 
 @dataclass(frozen=True, slots=True)
-class Retimed:
+class TimeoutChanged:
     """A step with a timeout has begun or ended, and so its handler may now run until ``ends_at``."""
 
     now: float
@@ -202,11 +202,11 @@ class Retimed:
 
 
 @dataclass(frozen=True, slots=True)
-class ChoreDone:
+class MaintenanceDone:
     """A sweep, a prune or a ``ReleaseUnknown`` has finished. ``more``: it left work undone."""
 
     now: float
-    command: Chore | ReleaseUnknown
+    command: MaintenanceTask | ReleaseUnknown
     more: bool
 
 
@@ -248,7 +248,7 @@ class Paused:
 
 
 @dataclass(frozen=True, slots=True)
-class Unable:
+class UnableToRun:
     """All job names that this worker can't run for now, because it gets no runner. Other workers may."""
 
     now: float
@@ -270,20 +270,20 @@ Event = (
     Tick
     | Scanned
     | ClaimAnswered
-    | Began
+    | TimeoutStarted
     | Finished
     | Withdrawn
-    | Completed
-    | Recounted
-    | Retimed
+    | AtomicCommitted
+    | FailuresRecounted
+    | TimeoutChanged
     | Settled
     | Renewed
-    | ChoreDone
+    | MaintenanceDone
     | CommandFailed
     | DatabaseBack
     | Woken
     | Paused
-    | Unable
+    | UnableToRun
     | StopRequested
 )
 
@@ -319,7 +319,7 @@ class Settle:
 
 
 @dataclass(frozen=True, slots=True)
-class Chore:
+class MaintenanceTask:
     """Run one batch of the named maintenance task. ``driver/maintenance_timer.py`` lists the tasks."""
 
     name: str
@@ -356,7 +356,7 @@ class StopHandler:
 
 
 @dataclass(frozen=True, slots=True)
-class Extend:
+class ExtendLease:
     """Move the end of a lease, as its running handler sees it, to ``lease_ends``."""
 
     key: AttemptKey
@@ -364,7 +364,7 @@ class Extend:
 
 
 @dataclass(frozen=True, slots=True)
-class Overdue:
+class ReportOverdue:
     """Announce that the driver has made this report for a handler that did not stop at its timeout.
 
     The handler still runs and keeps its slot. Its own report will be dropped.
@@ -374,7 +374,7 @@ class Overdue:
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
+class ReportStuck:
     """Announce that the worker stops with a failure, because overdue handlers hold too many of its slots."""
 
     overdue: int
@@ -387,5 +387,5 @@ class Exit:
     stuck: tuple[Claimed, ...]
 
 
-StoreCommand = Scan | Claim | Settle | Chore | ReleaseUnknown
-Command = StoreCommand | Start | Withdraw | StopHandler | Extend | Overdue | Stuck | Exit
+StoreCommand = Scan | Claim | Settle | MaintenanceTask | ReleaseUnknown
+Command = StoreCommand | Start | Withdraw | StopHandler | ExtendLease | ReportOverdue | ReportStuck | Exit

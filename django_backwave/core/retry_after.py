@@ -10,19 +10,19 @@ from typing import NamedTuple
 from django_backwave.core.policy import SHORTEST_DELAY, delay_seconds
 
 #: The wait if a header is missing or can't be parsed.
-USUAL = 60.0
+DEFAULT_WAIT_SECONDS = 60.0
 
 #: A longer wait in a header is cut to this.
-LONGEST = 24 * 3600.0
+MAX_WAIT_SECONDS = 24 * 3600.0
 
 #: Numbers this large are Unix times: as a delay in seconds, this would be 31 years.
-_UNIX_TIME = 10**9
+_MIN_UNIX_TIME = 10**9
 
 #: No quota period is longer than a month, so a larger number is most likely in milliseconds.
-_MONTH = 31 * LONGEST
+_MONTH = 31 * MAX_WAIT_SECONDS
 
 _UNITS = {
-    **dict.fromkeys(("d", "day", "days"), LONGEST),
+    **dict.fromkeys(("d", "day", "days"), MAX_WAIT_SECONDS),
     **dict.fromkeys(("h", "hr", "hour", "hours"), 3600.0),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
@@ -38,7 +38,7 @@ type RetryAfter = float | timedelta | datetime | str | bytes | None
 class Wait(NamedTuple):
     """A wait in seconds, or until a timestamp. If ``until`` is set, it takes precedence."""
 
-    seconds: float = USUAL
+    seconds: float = DEFAULT_WAIT_SECONDS
     until: datetime | None = None
 
 
@@ -49,23 +49,23 @@ def read_retry_after(given: RetryAfter) -> Wait:
     if isinstance(given, datetime):
         return Wait(until=given)
     if isinstance(given, str | bytes):
-        return _read_text((given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100])
+        return _parse_header((given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100])
     if isinstance(given, int | float) and (until := _as_unix_time(given)):
         return Wait(until=until)
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
     if type(seconds) in (int, float) and seconds < SHORTEST_DELAY:
         return Wait(SHORTEST_DELAY)
-    if isinstance(given, int | float) and _MONTH < given < _UNIX_TIME:
-        return Wait(LONGEST)
+    if isinstance(given, int | float) and _MONTH < given < _MIN_UNIX_TIME:
+        return Wait(MAX_WAIT_SECONDS)
     return Wait(delay_seconds("SlowDown", seconds))
 
 
-def _read_text(text: str) -> Wait:
+def _parse_header(text: str) -> Wait:
     with suppress(ValueError):
         if not math.isnan(float(text)):
-            return Wait(bounded(float(text)), _as_unix_time(float(text)))
-    if (seconds := _with_units(text)) is not None:
-        return Wait(bounded(seconds))
+            return Wait(clamp_wait(float(text)), _as_unix_time(float(text)))
+    if (seconds := _parse_with_units(text)) is not None:
+        return Wait(clamp_wait(seconds))
     for parse in (parsedate_to_datetime, datetime.fromisoformat):
         with suppress(ValueError, OverflowError, IndexError):
             until = parse(text)
@@ -73,7 +73,7 @@ def _read_text(text: str) -> Wait:
     return Wait()
 
 
-def _with_units(text: str) -> float | None:
+def _parse_with_units(text: str) -> float | None:
     """Return the seconds in a string such as ``6m0s``, ``250ms`` or ``2 minutes``."""
     amounts = [(float(number), _UNITS.get(unit.lower())) for number, unit in _AMOUNT.findall(text)]
     if not amounts or _AMOUNT.sub("", text) or not all(unit for _, unit in amounts):
@@ -84,11 +84,11 @@ def _with_units(text: str) -> float | None:
 def _as_unix_time(number: float) -> datetime | None:
     """Convert a Unix time in seconds or milliseconds, as in X-RateLimit-Reset. None for other numbers."""
     for unit in (1, 1000):
-        if _UNIX_TIME * unit <= number < 10 * _UNIX_TIME * unit:
+        if _MIN_UNIX_TIME * unit <= number < 10 * _MIN_UNIX_TIME * unit:
             return datetime.fromtimestamp(number / unit, UTC)
     return None
 
 
-def bounded(seconds: float) -> float:
+def clamp_wait(seconds: float) -> float:
     """Clamp a header's seconds to the shortest and the longest allowed wait."""
-    return min(max(seconds, SHORTEST_DELAY), LONGEST)
+    return min(max(seconds, SHORTEST_DELAY), MAX_WAIT_SECONDS)

@@ -21,13 +21,15 @@ class _Default:
 _DEFAULT = _Default()
 
 #: A name that no parameter has.
-_OTHER = "another name"
+_UNUSED_NAME = "another name"
 
 
 def as_text(signature: Signature) -> str:
     """Return a signature as Python writes it, without annotations, each default as ``...``."""
     plain = [
-        parameter.replace(annotation=parameter.empty, default=_default(parameter.default is parameter.empty))
+        parameter.replace(
+            annotation=parameter.empty, default=_default_marker(parameter.default is parameter.empty)
+        )
         for parameter in signature.parameters.values()
     ]
     return str(Signature(plain))
@@ -41,69 +43,73 @@ def from_text(text: str) -> Signature:
         tree = ast.Module([], [])
     match tree.body:
         case [ast.FunctionDef(args=arguments)]:
-            return Signature(list(_parameters(arguments)))
+            return Signature(list(_parameters_from_ast(arguments)))
     raise ValueError(f"{text!r} is not a signature such as '(order_id, copies=...)'")
 
 
-def breach(before: Signature, after: Signature) -> str | None:
+def find_incompatibility(before: Signature, after: Signature) -> str | None:
     """Return why a call that fits ``before`` may break under ``after``, or None if no call can.
 
     A call breaks if it no longer binds, or if a positional argument would go to a different parameter.
     """
-    for number, names in _calls(before, after):
-        if _misfit(before, number, names) is None:
-            reason = _misfit(after, number, names)
+    for number, names in _representative_calls(before, after):
+        if _binding_error(before, number, names) is None:
+            reason = _binding_error(after, number, names)
             if reason is not None:
                 return reason
-    if _moved(before, after):
+    if _has_moved_positional(before, after):
         return "positional arguments would go to another parameter"
     return None
 
 
-def _default(required: bool) -> object:
+def _default_marker(required: bool) -> object:
     return Parameter.empty if required else _DEFAULT
 
 
-def _parameters(arguments: ast.arguments) -> Iterator[Parameter]:
+def _parameters_from_ast(arguments: ast.arguments) -> Iterator[Parameter]:
     plain = [*arguments.posonlyargs, *arguments.args]
     required = len(plain) - len(arguments.defaults)
     for place, argument in enumerate(plain):
         kind = _POSITIONAL[place >= len(arguments.posonlyargs)]
-        yield Parameter(argument.arg, kind, default=_default(place < required))
+        yield Parameter(argument.arg, kind, default=_default_marker(place < required))
     if arguments.vararg:
         yield Parameter(arguments.vararg.arg, Parameter.VAR_POSITIONAL)
     for argument, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
-        yield Parameter(argument.arg, Parameter.KEYWORD_ONLY, default=_default(default is None))
+        yield Parameter(argument.arg, Parameter.KEYWORD_ONLY, default=_default_marker(default is None))
     if arguments.kwarg:
         yield Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD)
 
 
-def _calls(before: Signature, after: Signature) -> Iterator[tuple[int, set[str]]]:
+def _representative_calls(before: Signature, after: Signature) -> Iterator[tuple[int, set[str]]]:
     """Yield calls that represent all calls that fit ``before``, as (positional count, keyword names).
 
     For each positional count, these are the call with the fewest keywords and the call with the most. If any
     call lacks an argument, so does the first, and if any call has a surplus argument, so does the second.
     """
     further = any(each.kind is Parameter.VAR_POSITIONAL for each in before.parameters.values())
-    longest = max(len(_plain(before)), len(_plain(after))) + 1 if further else len(_plain(before))
+    longest = (
+        max(len(_positional_names(before)), len(_positional_names(after))) + 1
+        if further
+        else len(_positional_names(before))
+    )
     for number in range(longest + 1):
-        given = set(_plain(before)[:number])
+        given = set(_positional_names(before)[:number])
         left = [
             each for each in before.parameters.values() if each.kind in _BY_NAME and each.name not in given
         ]
         yield number, {each.name for each in left if each.default is each.empty}
-        yield number, {each.name for each in left} | _further_names(before, after)
+        yield number, {each.name for each in left} | _extra_keyword_names(before, after)
 
 
-def _further_names(before: Signature, after: Signature) -> set[str]:
+def _extra_keyword_names(before: Signature, after: Signature) -> set[str]:
     """Return the keyword names that ``**kwargs`` of ``before`` may have taken, and that may matter now."""
     if not any(each.kind is Parameter.VAR_KEYWORD for each in before.parameters.values()):
         return set()
     own = {each.name for each in before.parameters.values() if each.kind in _BY_NAME}
-    return (set(after.parameters) | {_OTHER}) - own
+    return (set(after.parameters) | {_UNUSED_NAME}) - own
 
 
-def _misfit(signature: Signature, number: int, names: set[str]) -> str | None:
+def _binding_error(signature: Signature, number: int, names: set[str]) -> str | None:
     try:
         signature.bind(*[None] * number, **dict.fromkeys(sorted(names)))
     except TypeError as error:
@@ -111,25 +117,25 @@ def _misfit(signature: Signature, number: int, names: set[str]) -> str | None:
     return None
 
 
-def _moved(before: Signature, after: Signature) -> bool:
+def _has_moved_positional(before: Signature, after: Signature) -> bool:
     """Whether a positional argument now goes to a different parameter. A renamed parameter doesn't count."""
-    pairs = zip(_places(before, after), _places(after, before), strict=False)
-    olds, news = _names(before), _names(after)
+    pairs = zip(_positional_targets(before, after), _positional_targets(after, before), strict=False)
+    olds, news = _parameter_names(before), _parameter_names(after)
     return any(old != new and (old in news or new in olds) for old, new in pairs)
 
 
-def _places(signature: Signature, other: Signature) -> list[str]:
+def _positional_targets(signature: Signature, other: Signature) -> list[str]:
     """Return the name of the parameter that takes each positional argument; ``*`` stands for ``*args``."""
-    plain = _plain(signature)
-    further = len(_plain(other)) + 1 - len(plain)
-    return [*plain, *["*"] * further] if "*" in _names(signature) else plain
+    plain = _positional_names(signature)
+    further = len(_positional_names(other)) + 1 - len(plain)
+    return [*plain, *["*"] * further] if "*" in _parameter_names(signature) else plain
 
 
-def _plain(signature: Signature) -> list[str]:
+def _positional_names(signature: Signature) -> list[str]:
     return [each.name for each in signature.parameters.values() if each.kind in _POSITIONAL]
 
 
-def _names(signature: Signature) -> set[str]:
+def _parameter_names(signature: Signature) -> set[str]:
     return {
         "*" if each.kind is Parameter.VAR_POSITIONAL else each.name for each in signature.parameters.values()
     }

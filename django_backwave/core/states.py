@@ -42,7 +42,7 @@ GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 REQUEUEABLE = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED})
 
 #: Every legal transition. The tests and the simulator check every store function against this table.
-MOVES: dict[JobState, frozenset[JobState]] = {
+TRANSITIONS: dict[JobState, frozenset[JobState]] = {
     JobState.WAITING: frozenset({JobState.READY, JobState.RUNNING, JobState.CANCELLED}),
     JobState.READY: frozenset({JobState.WAITING, JobState.RUNNING, JobState.CANCELLED}),
     JobState.RUNNING: PENDING | TERMINAL,

@@ -10,11 +10,11 @@ from typing import Any, Literal, NamedTuple, Self
 from django_backwave.core.bounds import MARK_LENGTH
 
 #: The most steps per job, and the total size of their results. Each time a job resumes, it reads them all.
-MOST_STEPS = 1000
-MOST_BYTES = 4 * 2**20
+MAX_STEPS = 1000
+MAX_RESULT_BYTES = 4 * 2**20
 
 #: The most events that may wait for one job to receive them.
-MOST_EVENTS = 1000
+MAX_PENDING_EVENTS = 1000
 
 #: Precedes a step's name in its mark, so that step names can't collide with the names of ``once()``.
 PREFIX = "/"
@@ -54,14 +54,14 @@ class StepRecord(NamedTuple):
     until: datetime | None = None  # the end of a wait
     detail: Mapping[str, Any] = MappingProxyType({})
 
-    def noting(self, **detail: Any) -> Self:
+    def with_detail(self, **detail: Any) -> Self:
         """Return a copy of the step with these entries added to ``detail``."""
         return self._replace(detail={**self.detail, **detail})
 
     @property
     def events(self) -> list[str]:
         """The names of the events that a receive waits for."""
-        return list(self.detail.get("events") or [word_of(self.name)])
+        return list(self.detail.get("events") or [base_name_of(self.name)])
 
     def may_await(self, name: str) -> bool:
         """Whether this receive waits for the event, or may do so because a deploy has added the name."""
@@ -71,7 +71,7 @@ class StepRecord(NamedTuple):
     def event(self) -> str | None:
         """The name of the event that a receive step has received."""
         has_one = self.kind == Kind.RECEIVE and self.done and self.error is None
-        return self.detail.get("event", word_of(self.name)) if has_one else None
+        return self.detail.get("event", base_name_of(self.name)) if has_one else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,12 +94,12 @@ class StepInfo:
 
 
 #: Appended to the kind of a finished step that 0.3 would misread, so that its workers hand the job back.
-NEWER = "+"
+NEWER_FORMAT_SUFFIX = "+"
 
 
-def kind_of(stored: str) -> str:
+def kind_from_stored(stored: str) -> str:
     """Return a mark's stored kind without ``NEWER_FORMAT_SUFFIX``."""
-    return stored.removesuffix(NEWER)
+    return stored.removesuffix(NEWER_FORMAT_SUFFIX)
 
 
 def name_of_class(kind: type) -> str:
@@ -107,7 +107,7 @@ def name_of_class(kind: type) -> str:
     return f"{kind.__module__.partition('.')[0]}.{kind.__qualname__}"
 
 
-def causes_of(error: BaseException) -> list[str]:
+def error_class_names(error: BaseException) -> list[str]:
     """Return the class names of an error, its causes and its grouped exceptions, including base classes."""
     names, seen, left = dict[str, None](), set[int](), [error]
     while left and len(seen) < 100:
@@ -121,9 +121,9 @@ def causes_of(error: BaseException) -> list[str]:
 
 def without_suffix(name: str) -> str:
     """Hide a step name's suffix from users who may not see payloads: it is often an address or an id."""
-    return name if name == word_of(name) else f"{word_of(name)}:…"
+    return name if name == base_name_of(name) else f"{base_name_of(name)}:…"
 
 
-def word_of(name: str) -> str:
+def base_name_of(name: str) -> str:
     """Return a step's name without its suffix. ``steps=`` declares this part, and events are named by it."""
     return name.partition(":")[0]

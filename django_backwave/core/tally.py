@@ -8,16 +8,16 @@ from typing import NamedTuple
 
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.celery import error_path
-from django_backwave.core.outcome import Decision, short_class
+from django_backwave.core.outcome import Decision, short_class_name
 from django_backwave.core.states import AttemptOutcome
 
 #: The error of an attempt whose lease lapsed.
 ABANDONED = "AttemptAbandoned"
 
 #: The most queues, job names, and errors per job name that get their own rows. The rest count as ``OTHER``.
-MOST_QUEUES = 200
-MOST_NAMES = 500
-MOST_ERRORS = 100
+MAX_QUEUES = 200
+MAX_NAMES = 500
+MAX_ERRORS = 100
 OTHER = "(other)"
 
 #: The outcomes for duplicate messages: whether the content equals that of the first message.
@@ -40,10 +40,10 @@ class Span(IntEnum):
 
 
 #: The minutes for which rows are kept.
-KEPT = {Span.MINUTE: 3 * 60, Span.HOUR: 30 * 24 * 60}
+RETENTION_MINUTES = {Span.MINUTE: 3 * 60, Span.HOUR: 30 * 24 * 60}
 
 
-class Kind(NamedTuple):
+class TallyKey(NamedTuple):
     """Identifies attempts that are counted together. Attempts in bucket n ran for under 2 ** n ms."""
 
     minute: int
@@ -53,7 +53,7 @@ class Kind(NamedTuple):
     error: str = ""
     bucket: int = UNTIMED
 
-    def within(self, span: Span) -> "Kind":
+    def rolled_up_to(self, span: Span) -> "TallyKey":
         """Return this key rolled up to a span. Hourly rows are kept for long, so they have less detail."""
         if span is Span.HOUR:
             return self._replace(minute=hour_of(self.minute), queue="", bucket=UNTIMED)
@@ -61,10 +61,10 @@ class Kind(NamedTuple):
 
 
 #: For each key: the number of attempts, the seconds that they ran, and the seconds from due to claimed.
-type Sums = dict[Kind, list[float]]
+type Sums = dict[TallyKey, list[float]]
 
 
-def summed[Key](parts: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[float]]:
+def sum_by_key[Key](parts: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[float]]:
     """Add up the numbers of equal keys."""
     sums: dict[Key, list[float]] = {}
     for key, numbers in parts:
@@ -72,40 +72,40 @@ def summed[Key](parts: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[
     return sums
 
 
-def bounded(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums:
+def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums:
     """Fold excess names, queues and errors into ``OTHER``. ``known``: those that already have rows."""
     names, queues = {OTHER}, {OTHER}
     errors: defaultdict[str, set[str]] = defaultdict(lambda: {OTHER})
 
     def admit(name: str, queue: str, error: str) -> tuple[str, str, str]:
-        name = _admitted(name, names, MOST_NAMES)
+        name = _admit_or_other(name, names, MAX_NAMES)
         return (
             name,
-            _admitted(queue, queues, MOST_QUEUES),
-            error and _admitted(error, errors[name], MOST_ERRORS),
+            _admit_or_other(queue, queues, MAX_QUEUES),
+            error and _admit_or_other(error, errors[name], MAX_ERRORS),
         )
 
-    def renamed(kind: Kind) -> Kind:
+    def renamed(kind: TallyKey) -> TallyKey:
         name, queue, error = admit(kind.name, kind.queue, kind.error)
-        return Kind(kind.minute, name, queue, kind.outcome, error, kind.bucket)
+        return TallyKey(kind.minute, name, queue, kind.outcome, error, kind.bucket)
 
     for row in known:
         admit(*row)
-    return summed((renamed(kind), numbers) for kind, numbers in sums.items())
+    return sum_by_key((renamed(kind), numbers) for kind, numbers in sums.items())
 
 
-def _admitted(word: str, words: set[str], most: int) -> str:
+def _admit_or_other(word: str, words: set[str], most: int) -> str:
     if len(words) <= most:
         words.add(word)
     return word if word in words else OTHER
 
 
-def error_in(decision: Decision) -> str:
+def error_class_of(decision: Decision) -> str:
     """Return the short error class that a decision records; empty unless it is a failure."""
     if decision.outcome is AttemptOutcome.ABANDONED:
         return ABANDONED
     error = decision.error
-    return short_class(error_path(error.class_path, error.message))[:NAME_LENGTH] if error else ""
+    return short_class_name(error_path(error.class_path, error.message))[:NAME_LENGTH] if error else ""
 
 
 def minute_of(at: datetime) -> int:
@@ -118,12 +118,12 @@ def hour_of(minute: int) -> int:
     return minute - minute % 60
 
 
-def start_of(minute: int) -> datetime:
+def start_of_minute(minute: int) -> datetime:
     """Return the timestamp at which a minute begins."""
     return datetime.fromtimestamp(minute * 60, UTC)
 
 
-def upper_bound(bucket: int) -> float:
+def bucket_upper_bound(bucket: int) -> float:
     """Return the upper bound of a bucket's run times, in seconds."""
     return 2.0**bucket / 1000
 
@@ -134,5 +134,5 @@ def percentile(counts: Mapping[int, float], share: float) -> float | None:
     for bucket in sorted(counts):
         missing -= counts[bucket]
         if missing <= 0:
-            return upper_bound(bucket)
+            return bucket_upper_bound(bucket)
     return None

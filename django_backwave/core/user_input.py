@@ -10,7 +10,7 @@ from uuid import UUID
 from django_backwave.core.bounds import QUEUE_LENGTH
 
 #: The number of characters at the end of an id that lists show.
-SHORT_ID = 8
+SHORT_ID_LENGTH = 8
 
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a"
 
@@ -20,12 +20,12 @@ _JOINERS = "\u200c\u200d"
 _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(?![0-9a-f])")
 
 #: Doesn't match after a colon, because a worker's name in a log line ends like a short id.
-_SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID}}}(?![\w:-])")
+_SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID_LENGTH}}}(?![\w:-])")
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
 
 
-class Name(NamedTuple):
+class TypedName(NamedTuple):
     """A queue or job name that a user typed. For an unknown name, it holds the most similar known one."""
 
     text: str
@@ -33,28 +33,28 @@ class Name(NamedTuple):
     nearest: str | None = None
 
 
-def text_in(value: object) -> str:
+def as_plain_string(value: object) -> str:
     """Return a value as a plain string. ``str()`` and f-strings give a ``(str, Enum)`` member's name."""
     return str.__str__(value) if issubclass(type(value), str) else str(value)
 
 
-def read_name(typed: str, known: Collection[str]) -> Name:
+def read_name(typed: str, known: Collection[str]) -> TypedName:
     """Clean a name and look it up. A name that is known exactly as typed is not cleaned."""
-    return exact_name(typed if typed in known else cleaned(typed), known)
+    return look_up_exact_name(typed if typed in known else clean_input(typed), known)
 
 
-def exact_name(text: str, known: Collection[str]) -> Name:
+def look_up_exact_name(text: str, known: Collection[str]) -> TypedName:
     """Look a name up without cleaning it."""
-    return Name(text, True) if text in known else Name(text, False, nearest(text, known))
+    return TypedName(text, True) if text in known else TypedName(text, False, nearest_name(text, known))
 
 
-def cleaned(typed: str) -> str:
+def clean_input(typed: str) -> str:
     """Remove invisible characters, and the spaces and quotes around a string."""
     text = "".join(each for each in typed if each in _JOINERS or unicodedata.category(each) != "Cf")
     return text.strip(_QUOTES + _JOINERS + "".join(filter(str.isspace, set(text))))
 
 
-def nearest(text: str, known: Collection[str]) -> str | None:
+def nearest_name(text: str, known: Collection[str]) -> str | None:
     """Return the known name that was probably meant.
 
     Use this only for names that a programmer chose. Similar tenants, tags or time zones are usually distinct.
@@ -65,12 +65,12 @@ def nearest(text: str, known: Collection[str]) -> str | None:
     return next((spellings[each] for each in get_close_matches(text.casefold(), spellings, n=1)), None)
 
 
-def queues_in(text: str) -> list[str]:
+def split_queues(text: str) -> list[str]:
     """Split a comma-separated list of queues, leaving out parts that are not valid queue names."""
-    return [part.strip() for part in text.split(",") if can_name_queue(cleaned(part))]
+    return [part.strip() for part in text.split(",") if is_valid_queue_name(clean_input(part))]
 
 
-def can_name_queue(text: str) -> bool:
+def is_valid_queue_name(text: str) -> bool:
     """Whether a string can be stored in the queue column."""
     return 0 < len(text) <= QUEUE_LENGTH and "\0" not in text
 
@@ -80,14 +80,14 @@ def is_plain_queue(name: str) -> bool:
     return name == name.strip() and "," not in name and len(name.splitlines()) <= 1
 
 
-def without_lists(queues: Iterable[str]) -> list[str]:
+def without_comma_lists(queues: Iterable[str]) -> list[str]:
     """Return a worker's queues for display. ``--queue a,b`` also serves "a,b", which is left out here."""
     names = list(queues)
-    parts = {name: set(map(cleaned, queues_in(name))) for name in names}
+    parts = {name: set(map(clean_input, split_queues(name))) for name in names}
     return [name for name in names if not (parts[name] and parts[name] <= set(names) - {name})]
 
 
-def like_thousands(text: str) -> str | None:
+def thousands_separator_advice(text: str) -> str | None:
     """Return advice on writing a number such as ``3.600`` unambiguously; None for any other string.
 
     In many languages the point separates thousands, but BackWave reads it as a decimal point.
@@ -101,14 +101,14 @@ def like_thousands(text: str) -> str | None:
 
 def misread_warning(text: str, unit: str) -> str | None:
     """Return a warning that says how a number such as ``3.600`` was read; None for any other text."""
-    advice = like_thousands(text)
+    advice = thousands_separator_advice(text)
     if advice is None:
         return None
     unit = unit.removesuffix("s") if float(text) == 1 else unit
     return f"{text!r} is read with a decimal point, as {float(text):g} {unit}. {advice}"
 
 
-def ids_in(pasted: str) -> tuple[set[UUID], set[str]]:
+def find_job_ids(pasted: str) -> tuple[set[UUID], set[str]]:
     """Return the full job ids and the short job ids that a pasted string contains."""
-    text = cleaned(pasted).lower()
+    text = clean_input(pasted).lower()
     return set(map(UUID, _ID.findall(text))), set(_SHORT_ID.findall(_ID.sub(" ", text)))

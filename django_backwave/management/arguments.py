@@ -7,20 +7,20 @@ from collections.abc import Callable, Iterable, Sequence
 
 from django.core.management.base import CommandError
 
-from django_backwave.client.name_checks import check_new_queue
-from django_backwave.client.payload import shown
+from django_backwave.client.name_checks import check_queue_and_warn
+from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import QUEUE_LENGTH
-from django_backwave.core.user_input import can_name_queue, misread_warning, queues_in, read_name
+from django_backwave.core.user_input import is_valid_queue_name, misread_warning, read_name, split_queues
 from django_backwave.logs import get_logger
 from django_backwave.operations.names import known_queues, warn_if_unknown
 
 logger = get_logger("names")
 
-LONGEST = 10**7  # seconds
-MOST_DAYS = 100_000
+MAX_SECONDS = 10**7  # seconds
+MAX_DAYS = 100_000
 
 
-def whole(least: int, most: int) -> Callable[[str], int]:
+def int_parser(least: int, most: int) -> Callable[[str], int]:
     """Return a parser of whole numbers between two bounds."""
 
     def parse(text: str) -> int:
@@ -33,17 +33,17 @@ def whole(least: int, most: int) -> Callable[[str], int]:
     return parse
 
 
-def seconds(least: float) -> Callable[[str], float]:
+def seconds_parser(least: float) -> Callable[[str], float]:
     """Return a parser of durations in seconds, with ``least`` as the minimum."""
-    return number(least, LONGEST, "seconds")
+    return float_parser(least, MAX_SECONDS, "seconds")
 
 
-def days(text: str) -> float:
+def parse_days(text: str) -> float:
     """Parse an age in days."""
-    return number(0, MOST_DAYS, "days")(text)
+    return float_parser(0, MAX_DAYS, "days")(text)
 
 
-def number(least: float, most: float, unit: str) -> Callable[[str], float]:
+def float_parser(least: float, most: float, unit: str) -> Callable[[str], float]:
     """Return a parser of numbers between two bounds. ``unit`` appears in its messages."""
 
     def parse(text: str) -> float:
@@ -62,18 +62,18 @@ def number(least: float, most: float, unit: str) -> Callable[[str], float]:
     return parse
 
 
-def queues(given: Iterable[str] | None, option: str) -> list[str]:
+def validate_queue_option(given: Iterable[str] | None, option: str) -> list[str]:
     """Return the values of a repeated option. Raises CommandError if none of them names a queue."""
     texts = list(given or ())
-    if texts and not any(can_name_queue(text) or queues_in(text) for text in texts):
+    if texts and not any(is_valid_queue_name(text) or split_queues(text) for text in texts):
         raise CommandError(
-            f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {shown(texts[0])}. "
+            f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {short_repr(texts[0])}. "
             f"Is a variable not set? For example: {option} mail,default"
         )
     return texts
 
 
-def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
+def resolve_queue_names(typed: Sequence[str], using: str) -> tuple[str, ...]:
     """Return the queue names in these option values without duplicates, and warn about suspicious ones.
 
     A value names each of its cleaned, comma-separated parts, and also the queue with exactly the whole value
@@ -82,9 +82,9 @@ def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
     known = known_queues(using) if typed else ()
     found: list[str] = []
     for text in typed:
-        parts = [read_name(part, known) for part in queues_in(text)]
+        parts = [read_name(part, known) for part in split_queues(text)]
         if text in known:
-            check_new_queue(text, "the command")
+            check_queue_and_warn(text, "the command")
         else:
             for part in parts:
                 warn_if_unknown(part, "queue")
@@ -92,10 +92,10 @@ def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
                 logger.warning(
                     "action=unusable_queue value=%s: it has a name that is empty or longer than %s "
                     "characters. Is a variable not set?",
-                    shown(text),
+                    short_repr(text),
                     QUEUE_LENGTH,
                 )
         found += [part.text for part in parts]
-        if can_name_queue(text):
+        if is_valid_queue_name(text):
             found.append(text)
     return tuple(dict.fromkeys(found))

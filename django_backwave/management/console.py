@@ -11,33 +11,33 @@ from django.conf import settings
 from django.core.management.color import Style
 from django.utils.log import RequireDebugTrue
 
-from django_backwave.base.durations import duration
+from django_backwave.base.durations import format_duration
 from django_backwave.compat import tasks_logger
 from django_backwave.core import celery
-from django_backwave.core.user_input import SHORT_ID
+from django_backwave.core.user_input import SHORT_ID_LENGTH
 from django_backwave.features.logs import capture
-from django_backwave.logs import quoted
-from django_backwave.worker.running.state import running
+from django_backwave.logs import quote_if_needed
+from django_backwave.worker.running.state import running_job
 
-_OURS = logging.getLogger("django_backwave")
+_PACKAGE_LOGGER = logging.getLogger("django_backwave")
 
-_LINE = re.compile(r'action=(\w+)((?: \w+=(?:"(?:[^"\\]|\\.)*"|\S*?(?=:? |$)))*)(.*)', re.DOTALL)
-_FIELD = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S*)')
+_LINE_PATTERN = re.compile(r'action=(\w+)((?: \w+=(?:"(?:[^"\\]|\\.)*"|\S*?(?=:? |$)))*)(.*)', re.DOTALL)
+_FIELD_PATTERN = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S*)')
 
 
-class Plain(logging.Formatter):
+class PlainFormatter(logging.Formatter):
     """Formats machine-readable lines. Lines that a job's handler logs include the job's id and name."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
         """Return the line without its traceback."""
-        start, job = f"{self.formatTime(record)} {record.levelname}", running.get()[0]
-        if _is_ours(record):
+        start, job = f"{self.formatTime(record)} {record.levelname}", running_job.get()[0]
+        if _is_package_record(record):
             return f"{start} {record.message}"
-        fields = "" if job is None else f"job={job.job_id} name={quoted(job.name)} "
-        return f"{start} {fields}logger={quoted(record.name)}: {record.message}"
+        fields = "" if job is None else f"job={job.job_id} name={quote_if_needed(job.name)} "
+        return f"{start} {fields}logger={quote_if_needed(record.name)}: {record.message}"
 
 
-class Readable(logging.Formatter):
+class TerminalFormatter(logging.Formatter):
     """Formats short, coloured lines for a developer's terminal."""
 
     def __init__(self, style: Style) -> None:
@@ -46,29 +46,29 @@ class Readable(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
         """Return the line without its traceback."""
-        own = running.get()[0]
+        own = running_job.get()[0]
         fields: dict[str, object] = {} if own is None else {"job": own.job_id, "name": own.name}
         colour: Callable[[str], str] = str
         text = f"{record.levelname} {record.message}"
-        if _is_ours(record) and (line := _LINE.fullmatch(record.message)):
-            fields = dict(_FIELD.findall(line[2]))
+        if _is_package_record(record) and (line := _LINE_PATTERN.fullmatch(record.message)):
+            fields = dict(_FIELD_PATTERN.findall(line[2]))
             colour = self._colours.SUCCESS if fields.get("outcome") == "succeeded" else str
-            text = _in_words(line[1], fields) + line[3]
+            text = _describe_action(line[1], fields) + line[3]
         if record.levelno >= logging.WARNING:
             colour = self._colours.ERROR if record.levelno >= logging.ERROR else self._colours.WARNING
-        job = f"{fields['name']} …{str(fields['job'])[-SHORT_ID:]} " if _names_job(fields) else ""
+        job = f"{fields['name']} …{str(fields['job'])[-SHORT_ID_LENGTH:]} " if _has_job_fields(fields) else ""
         return f"[{self.formatTime(record, '%H:%M:%S')}] {job}{colour(text)}"
 
 
-def _names_job(fields: dict[str, object]) -> bool:
+def _has_job_fields(fields: dict[str, object]) -> bool:
     return bool(fields.get("job") and fields.get("name"))
 
 
-def _in_words(action: str, fields: dict[str, object]) -> str:
-    left_out = {"worker", *(("job", "name") if _names_job(fields) else ())}
+def _describe_action(action: str, fields: dict[str, object]) -> str:
+    left_out = {"worker", *(("job", "name") if _has_job_fields(fields) else ())}
     text = action.replace("_", " ")
     if action == "attempt_ended":
-        text = f"{str(fields['outcome']).replace('_', ' ')} after {duration(float(str(fields['seconds'])))}"
+        text = f"{str(fields['outcome']).replace('_', ' ')} after {format_duration(float(str(fields['seconds'])))}"
         left_out |= {"outcome", "seconds", "queue"}
         if fields["attempt"] == "1":
             left_out.add("attempt")
@@ -86,25 +86,29 @@ def log_to_console(
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # otherwise print() reaches a pipe only at exit
     is_terminal = settings.DEBUG and sys.stderr is not None and sys.stderr.isatty()
-    formatter = Readable(style) if is_terminal else Plain()
-    if _OURS.level == logging.NOTSET:
-        _OURS.setLevel({0: logging.ERROR, 1: logging.INFO}.get(verbosity, logging.DEBUG))
+    formatter = TerminalFormatter(style) if is_terminal else PlainFormatter()
+    if _PACKAGE_LOGGER.level == logging.NOTSET:
+        _PACKAGE_LOGGER.setLevel({0: logging.ERROR, 1: logging.INFO}.get(verbosity, logging.DEBUG))
     if settings.DEBUG:
-        _leave_out_djangos_lines(celery_handlers)
-    if not _OURS.hasHandlers() or (is_terminal and celery_handlers and not _OURS.handlers):
-        _OURS.addHandler(handler := logging.StreamHandler())
+        _hide_django_task_lines(celery_handlers)
+    if not _PACKAGE_LOGGER.hasHandlers() or (
+        is_terminal and celery_handlers and not _PACKAGE_LOGGER.handlers
+    ):
+        _PACKAGE_LOGGER.addHandler(handler := logging.StreamHandler())
         handler.setFormatter(formatter)
         for each in celery_handlers:
-            each.addFilter(_is_not_ours)
+            each.addFilter(_is_foreign_record)
     if (last := logging.lastResort) is not None and last.formatter is None:
         last.setFormatter(formatter)
         last.setLevel(logging.INFO)
     for each in celery_handlers:
-        each.addFilter(_is_for_celerys_format)
-    capture.before_handlers[:] = [] if logging.root.handlers else [partial(_adopt_basic_config, formatter)]
+        each.addFilter(_filter_for_celery_handler)
+    capture.before_handlers[:] = (
+        [] if logging.root.handlers else [partial(_reformat_default_handler, formatter)]
+    )
 
 
-def _leave_out_djangos_lines(celery_handlers: Collection[logging.Handler]) -> None:
+def _hide_django_task_lines(celery_handlers: Collection[logging.Handler]) -> None:
     """Hide Django's development log lines about a task's start and end. They duplicate the worker's lines."""
     named = (settings.LOGGING or {}).get("loggers", {})
     if tasks_logger.name not in named:
@@ -116,38 +120,40 @@ def _leave_out_djangos_lines(celery_handlers: Collection[logging.Handler]) -> No
             handler.addFilter(lambda record: record.name != tasks_logger.name)
 
 
-def _adopt_basic_config(formatter: logging.Formatter) -> None:
+def _reformat_default_handler(formatter: logging.Formatter) -> None:
     """Set the formatter on the default handler that ``logging.warning()`` adds to a bare root logger.
 
     Otherwise that handler's lines wouldn't name their jobs.
     """
     for handler in logging.root.handlers[:1]:
         is_console = getattr(handler, "stream", None) is sys.stderr and handler.formatter is not formatter
-        if is_console and handler.format(record := logging.makeLogRecord({})) == _basic(record):
+        if is_console and handler.format(record := logging.makeLogRecord({})) == _format_as_basic_config(
+            record
+        ):
             handler.setFormatter(formatter)
-            handler.addFilter(_is_not_ours)
+            handler.addFilter(_is_foreign_record)
 
 
-def _basic(record: logging.LogRecord) -> str:
+def _format_as_basic_config(record: logging.LogRecord) -> str:
     return logging.Formatter(logging.BASIC_FORMAT).format(record)
 
 
-def _is_ours(record: logging.LogRecord) -> bool:
+def _is_package_record(record: logging.LogRecord) -> bool:
     return record.name.startswith("django_backwave.")
 
 
-def _is_not_ours(record: logging.LogRecord) -> bool:
+def _is_foreign_record(record: logging.LogRecord) -> bool:
     """Filter out the package's records, so that a second handler doesn't print them on the same console."""
-    return not _is_ours(record)
+    return not _is_package_record(record)
 
 
-def _is_for_celerys_format(record: logging.LogRecord) -> bool:
+def _filter_for_celery_handler(record: logging.LogRecord) -> bool:
     """Whether Celery's handler should print a record.
 
     Celery's format wouldn't name a job that is no Celery task, so this function prints such records itself.
     """
-    job = running.get()[0]
-    if job is None or job.schema == celery.SCHEMA or _is_ours(record) or logging.lastResort is None:
+    job = running_job.get()[0]
+    if job is None or job.schema == celery.SCHEMA or _is_package_record(record) or logging.lastResort is None:
         return True
     logging.lastResort.handle(record)
     return False

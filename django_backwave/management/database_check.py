@@ -9,27 +9,31 @@ from contextlib import contextmanager
 from django.core.management.base import CommandError
 from django.db import DatabaseError, connections
 
-from django_backwave.base.why_messages import listed
+from django_backwave.base.why_messages import join_first_names
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
-from django_backwave.monitoring.doctor_checks.schema import gaps, remedy_for_gaps
+from django_backwave.monitoring.doctor_checks.schema import find_missing_schema, remedy_for_missing_schema
 from django_backwave.store.database import sqlite_memory
-from django_backwave.store.database.aliases import watched
-from django_backwave.store.database.errors import is_full, lock_timed_out, one_line
-from django_backwave.store.database.unresponsive import unless_silent
-from django_backwave.store.running.heartbeat import is_one_database
+from django_backwave.store.database.aliases import aliases_with_jobs
+from django_backwave.store.database.errors import is_lock_timeout, is_server_full, one_line_message
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
+from django_backwave.store.running.heartbeat import is_same_database
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_retry, connect_timeout
 from django_backwave.worker.database.connections import drop_connection
-from django_backwave.worker.database.sessions import LONGEST_STATEMENT, own_connection, survey
+from django_backwave.worker.database.sessions import (
+    MAX_STATEMENT_SECONDS,
+    configure_worker_connection,
+    detect_route,
+)
 
 logger = get_logger("worker")
 
 #: Seconds between attempts to start while the server has no free connection.
-TRY_EVERY = 1.0
+RETRY_SECONDS = 1.0
 
 
-def usable_database(alias: str | None) -> str:
+def require_usable_database(alias: str | None) -> str:
     """Return ``alias``, or by default the jobs' database, after checking that it has the package's tables.
 
     Raises CommandError with a remedy if the alias is unknown, the server unreachable, or a table missing.
@@ -38,10 +42,12 @@ def usable_database(alias: str | None) -> str:
     if using not in connections:
         known = ", ".join(sorted(connections))
         raise CommandError(f"There is no database {using!r} in DATABASES; there are: {known}.")
-    with _reaching(using):
-        lacking = gaps(using=using)
+    with _unreachable_as_command_error(using):
+        lacking = find_missing_schema(using=using)
     if lacking:
-        raise CommandError(f"Database {using!r} has no {listed(lacking)}. {remedy_for_gaps(using)}")
+        raise CommandError(
+            f"Database {using!r} has no {join_first_names(lacking)}. {remedy_for_missing_schema(using)}"
+        )
     return using
 
 
@@ -50,7 +56,7 @@ def wait_for_database(alias: str | None) -> None:
     using, last_error = alias or jobs_database(), ""
     while using in connections:  # waiting can't fix an unknown alias
         try:
-            usable_database(using)
+            require_usable_database(using)
             return
         except (CommandError, DatabaseError) as error:
             if str(error) != last_error:
@@ -60,64 +66,66 @@ def wait_for_database(alias: str | None) -> None:
         time.sleep(1)
 
 
-def when_there_is_room[T](start: Callable[[], T], *, within: float) -> T:
+def retry_while_server_full[T](start: Callable[[], T], *, within: float) -> T:
     """Call a startup step, and retry for ``within`` seconds while the server has no free connection."""
     connect_retry.install()  # this also detects a full pooler
     end, has_logged = clock.monotonic() + within, False
     while True:
         try:
-            with connect_timeout.of(connect_timeout.NONE):
+            with connect_timeout.override(connect_timeout.NO_WAIT):
                 return start()
         except (CommandError, DatabaseError) as error:
             refusal = error.__cause__ if isinstance(error, CommandError) else error
-            if refusal is None or not is_full(refusal) or clock.monotonic() >= end:
+            if refusal is None or not is_server_full(refusal) or clock.monotonic() >= end:
                 raise
             if not has_logged:
                 line = "action=waiting_to_start error=%s: the worker starts when a connection is free"
-                logger.warning(line, one_line(refusal))
+                logger.warning(line, one_line_message(refusal))
             has_logged = True
         connections.close_all()
-        time.sleep(TRY_EVERY)
+        time.sleep(RETRY_SECONDS)
 
 
-def workers_database(alias: str | None) -> str:
+def require_worker_database(alias: str | None) -> str:
     """Like ``require_usable_database``, but also check the tables on a connection like the worker's own."""
-    using = usable_database(alias)
-    sqlite_memory.wait_for_tables()
+    using = require_usable_database(alias)
+    sqlite_memory.enable_table_lock_waits()
     if not connections[using].in_atomic_block:
         connections[using].close()
     # Use a new thread, as the worker does, because a new thread doesn't inherit this thread's schema.
-    with _reaching(using), ThreadPoolExecutor(1) as thread:
-        lacking = thread.submit(_own_gaps, using).result()
+    with _unreachable_as_command_error(using), ThreadPoolExecutor(1) as thread:
+        lacking = thread.submit(_missing_schema_for_worker, using).result()
     if lacking:
         raise CommandError(
-            f"The worker's own connections to database {using!r} find no {listed(lacking)}, though this "
+            f"The worker's own connections to database {using!r} find no {join_first_names(lacking)}, though this "
             "command's connection does: it has another schema. Keep the tables where a new connection finds "
             "them. With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS."
         )
     return using
 
 
-def _own_gaps(using: str) -> list[str]:
-    survey(using)
-    own_connection(using, lease=2 * LONGEST_STATEMENT)
+def _missing_schema_for_worker(using: str) -> list[str]:
+    detect_route(using)
+    configure_worker_connection(using, lease=2 * MAX_STATEMENT_SECONDS)
     try:
-        return gaps(using=using)
+        return find_missing_schema(using=using)
     finally:
         drop_connection(using)
 
 
 @contextmanager
-def _reaching(using: str) -> Iterator[None]:
+def _unreachable_as_command_error(using: str) -> Iterator[None]:
     try:
-        with unless_silent(using):
+        with fail_if_unresponsive(using):
             yield
     except DatabaseError as error:
-        remedy = ". End the process or the transaction that holds the lock." if lock_timed_out(error) else ""
-        raise CommandError(f"Database {using!r} cannot be reached: {one_line(error)}{remedy}") from error
+        remedy = ". End the process or the transaction that holds the lock." if is_lock_timeout(error) else ""
+        raise CommandError(
+            f"Database {using!r} cannot be reached: {one_line_message(error)}{remedy}"
+        ) from error
 
 
-def handlers_database(using: str, *, name: str) -> str:
+def find_handler_database(using: str, *, name: str) -> str:
     """Return the alias under which handlers reach the worker's database ``using``.
 
     If ``using`` and the jobs' database are the same database, return the jobs' alias, because handlers write
@@ -128,14 +136,14 @@ def handlers_database(using: str, *, name: str) -> str:
     if jobs_alias == using:
         return using
     try:
-        has_tables = jobs_alias in connections and not gaps(using=jobs_alias)
-        return jobs_alias if has_tables and is_one_database(using, jobs_alias, name=name) else using
+        has_tables = jobs_alias in connections and not find_missing_schema(using=jobs_alias)
+        return jobs_alias if has_tables and is_same_database(using, jobs_alias, name=name) else using
     except DatabaseError as error:
         raise CommandError(
-            f"Handlers use database {jobs_alias!r}, which cannot be reached: {one_line(error)}"
+            f"Handlers use database {jobs_alias!r}, which cannot be reached: {one_line_message(error)}"
         ) from error
 
 
 def other_databases(given: str | None) -> list[str]:
     """Return the databases to check besides the jobs' database. With ``--database`` there are none."""
-    return [] if given else watched()[1:]
+    return [] if given else aliases_with_jobs()[1:]

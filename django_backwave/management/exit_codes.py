@@ -5,7 +5,7 @@ from typing import Any
 from django_backwave.management.safe_output import EscapingCommand
 
 
-class AnsweringCommand(EscapingCommand):
+class ExitCodeCommand(EscapingCommand):
     """Skips the system checks, because a failed check would exit with 1, which has another meaning here."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:

@@ -8,10 +8,10 @@ from django_backwave import system
 from django_backwave.worker.processes import memory
 
 #: An upper bound that only catches typos.
-MOST_MEGABYTES = 2**20
+MAX_MEGABYTES = 2**20
 
 
-def try_heartbeat_file(path: Path | None) -> None:
+def check_heartbeat_file(path: Path | None) -> None:
     """Raise CommandError if the file can't be touched."""
     try:
         if path is not None:
@@ -20,11 +20,11 @@ def try_heartbeat_file(path: Path | None) -> None:
         raise CommandError(f"The heartbeat file {path} cannot be touched: {error.strerror}.") from error
 
 
-def enough_memory(megabytes: int | None) -> int | None:
+def validate_memory_limit(megabytes: int | None) -> int | None:
     """Convert ``--max-memory`` to bytes. Raises CommandError if the process already uses that much."""
     if megabytes is None:
         return None
-    now = system.resident() / memory.MEGABYTE
+    now = system.resident_bytes() / memory.MEGABYTE
     if now >= megabytes:
         raise CommandError(
             f"--max-memory {megabytes} is too little: this process has {now:.0f} MB before its first job. "

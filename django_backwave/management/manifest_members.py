@@ -10,24 +10,24 @@ from inspect import unwrap
 from typing import Any
 
 from django_backwave.client import keys, registry
-from django_backwave.client.arguments.declared_classes import Declared
+from django_backwave.client.arguments.declared_classes import DeclaredClasses
 from django_backwave.client.arguments.type_hints import Hint, hints_of
 from django_backwave.client.jobs import BackWaveTask
 
 #: Maps a member's name, such as ``Colour.RED``, to its value as a string.
-type Members = dict[str, str]
+type MemberValues = dict[str, str]
 
 
-def members_of(task: BackWaveTask) -> Members:
+def key_enum_members(task: BackWaveTask) -> MemberValues:
     """Return the members that can become a part of a job's key."""
     values: dict[str, set[str]] = {}  # a set, because two classes may have one name
-    for kind in _enums(task):
+    for kind in _key_enum_classes(task):
         for name, member in kind.__members__.items():
-            values.setdefault(f"{kind.__qualname__}.{name}", set()).add(_text(member))
+            values.setdefault(f"{kind.__qualname__}.{name}", set()).add(_stable_repr(member))
     return {name: " or ".join(sorted(texts)) for name, texts in values.items()}
 
 
-def _enums(task: BackWaveTask) -> list[type[Enum]]:
+def _key_enum_classes(task: BackWaveTask) -> list[type[Enum]]:
     """Return the enum classes whose members can reach a job's key.
 
     A key function sees all arguments at any depth. A key format sees only the arguments that it names.
@@ -41,48 +41,48 @@ def _enums(task: BackWaveTask) -> list[type[Enum]]:
             return []
     parameters = registry.signature(task).parameters
     defaults = [parameters[name].default for name in names if name in parameters]
-    types += _classes_in(defaults)
-    found, hints = Declared(), hints_of(unwrap(task.func))
+    types += _enum_classes_in(defaults)
+    found, hints = DeclaredClasses(), hints_of(unwrap(task.func))
     # ``exact`` includes Django's choices, because a key uses their values too.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
     return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
 
 
-def _classes_in(values: Iterable[Any]) -> Iterator[type]:
+def _enum_classes_in(values: Iterable[Any]) -> Iterator[type]:
     """Yield the class of each enum member in these default values, at any depth."""
     for value in values:
         if isinstance(value, Enum):
             yield type(value)
         elif isinstance(value, tuple | list | Set | Mapping):
-            yield from _classes_in(value.items() if isinstance(value, Mapping) else value)
+            yield from _enum_classes_in(value.items() if isinstance(value, Mapping) else value)
         elif is_dataclass(value) and not isinstance(value, type):
-            yield from _classes_in(getattr(value, field.name, None) for field in fields(value))
+            yield from _enum_classes_in(getattr(value, field.name, None) for field in fields(value))
 
 
-def _text(value: Any) -> str:
+def _stable_repr(value: Any) -> str:
     """Return a string that is the same in every process, unlike a set's order or many reprs."""
-    match value := keys.spelled(value):
+    match value := keys.to_key_part(value):
         case None | str() | int() | float() | bytes():
             return repr(value)
         case Decimal() | time() | timedelta():
             return str(value)
         case tuple() | list():
-            return f"({', '.join(map(_text, value))})"
+            return f"({', '.join(map(_stable_repr, value))})"
         case Set() | Mapping():
             items = value.items() if isinstance(value, Mapping) else value
-            return f"{{{', '.join(sorted(map(_text, items)))}}}"
+            return f"{{{', '.join(sorted(map(_stable_repr, items)))}}}"
     if is_dataclass(value) and not isinstance(value, type):
-        return _text([getattr(value, field.name, None) for field in fields(value)])
+        return _stable_repr([getattr(value, field.name, None) for field in fields(value)])
     return f"<{type(value).__qualname__}>"
 
 
-def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
+def member_breakages(before: MemberValues, after: MemberValues) -> Iterator[str]:
     """Yield a line for each member whose value has changed, or that is gone and not clearly renamed."""
-    known, kept = Counter(map(_class_of, before)), set(map(_class_of, after))
+    known, kept = Counter(map(_class_name_of, before)), set(map(_class_name_of, after))
     for name, old in sorted(before.items()):
         # A class that is gone may have been renamed, so compare with every new class.
-        kinds = {_class_of(name)} & kept or kept - known.keys()
-        members = {other: value for other, value in after.items() if _class_of(other) in kinds}
+        kinds = {_class_name_of(name)} & kept or kept - known.keys()
+        members = {other: value for other, value in after.items() if _class_name_of(other) in kinds}
         own = name.rpartition(".")[2]
         values = [value for other, value in members.items() if other.rpartition(".")[2] == own]
         if values and old not in values:
@@ -92,7 +92,7 @@ def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
                 "old value; with auto(), add new members at the end."
             )
         # If a member was also added, a rename looks the same as the new member taking over the old value.
-        elif not values and (old not in members.values() or len(members) > known[_class_of(name)]):
+        elif not values and (old not in members.values() or len(members) > known[_class_name_of(name)]):
             yield (
                 f"{name} is gone, and its value {old} may be gone too, or mean something else. Then enqueues "
                 "will not find the existing generations, so their work may be done twice. Rename a member "
@@ -100,5 +100,5 @@ def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
             )
 
 
-def _class_of(member: str) -> str:
+def _class_name_of(member: str) -> str:
     return member.rpartition(".")[0]

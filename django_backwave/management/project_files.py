@@ -12,16 +12,16 @@ from pathlib import Path
 from django.conf import settings
 
 #: The search stops after this many nested folders without a module. A namespace package may have none.
-MOST_BARE = 2
+MAX_DEPTH_WITHOUT_MODULES = 2
 
 #: A folder with more entries is assumed to hold data, unless it is a regular package.
-MOST_ENTRIES = 300
+MAX_FOLDER_ENTRIES = 300
 
 #: Matches importable file names, and so not an editor's ``.#jobs.py``, or ``jobs copy.py``.
-_MODULE = re.compile(r"\w+\.py")
+_MODULE_FILE_PATTERN = re.compile(r"\w+\.py")
 
 
-def own_folders(imported: Iterable[Path]) -> set[Path]:
+def project_folders(imported: Iterable[Path]) -> set[Path]:
     """Return the folders of these modules, and ``sys.path[0]``. Folders of installed code are excluded."""
     folders = {*(file.parent for file in imported if file.is_absolute()), *map(Path, sys.path[:1])}
     standard = Path(sysconfig.get_path("stdlib")).resolve()
@@ -39,22 +39,22 @@ def modules_in(folders: Iterable[Path]) -> Iterator[Path]:
     left = [(folder, 0) for folder in given]
     while left:
         folder, bare = left.pop()
-        entries = _entries(folder, is_code=folder in given)
-        modules = [folder / entry.name for entry in entries if _MODULE.fullmatch(entry.name)]
+        entries = _list_code_folder(folder, is_code=folder in given)
+        modules = [folder / entry.name for entry in entries if _MODULE_FILE_PATTERN.fullmatch(entry.name)]
         yield from modules
         bare = 0 if modules or folder in given else bare + 1
-        if bare < MOST_BARE:
+        if bare < MAX_DEPTH_WITHOUT_MODULES:
             below = {folder / entry.name for entry in entries if _can_be_package(entry)}
             left += [(each, bare) for each in below - passed]
 
 
-def _entries(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:
+def _list_code_folder(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:
     """Return a folder's entries, or nothing for a virtual environment or a large data folder."""
     with suppress(OSError), os.scandir(folder) as found:
         if is_code or (folder / "__init__.py").exists():
             return list(found)
-        entries = list(islice(found, MOST_ENTRIES + 1))
-        if len(entries) <= MOST_ENTRIES and not (folder / "pyvenv.cfg").exists():
+        entries = list(islice(found, MAX_FOLDER_ENTRIES + 1))
+        if len(entries) <= MAX_FOLDER_ENTRIES and not (folder / "pyvenv.cfg").exists():
             return entries
     return []
 

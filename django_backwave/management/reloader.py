@@ -18,8 +18,8 @@ from django.template.loaders import base, cached
 from django.utils import autoreload
 
 from django_backwave import system
-from django_backwave.client.discovery import files_at_fault
-from django_backwave.management.project_files import modules_in, own_folders
+from django_backwave.client.discovery import files_in_traceback
+from django_backwave.management.project_files import modules_in, project_folders
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.environment import starting_environment
@@ -27,7 +27,7 @@ from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.startup_context import StartupContext
 
 #: The exit code that makes the reloader restart the watched process.
-START_AGAIN = 3
+RESTART_EXIT_CODE = 3
 
 #: Seconds that a handler may keep running after a code change, before it is told to stop.
 RELOAD_TIMEOUT = 2.0
@@ -36,12 +36,12 @@ RELOAD_TIMEOUT = 2.0
 STOP_TIMEOUT = 30.0
 
 #: Seconds between polls of the watched process and the companions.
-LOOK_EVERY = 0.1
+POLL_SECONDS = 0.1
 
-_PID = "BACKWAVE_RELOADER"
+_RELOADER_PID_VARIABLE = "BACKWAVE_RELOADER"
 
 
-def reloading(
+def run_with_reload(
     run: Callable[[], None], stop: Callable[[], None], companions: Companions | None = None
 ) -> None:
     """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that.
@@ -58,10 +58,10 @@ def reloading(
 
 def reloader_pid() -> int:
     """Return the pid of the reloader that started this watched process. The reloader may have died since."""
-    return int(os.environ.get(_PID) or os.getppid())
+    return int(os.environ.get(_RELOADER_PID_VARIABLE) or os.getppid())
 
 
-def cache_no_templates() -> None:
+def disable_template_cache() -> None:
     """Turn off template caching in this process. Django clears its cache only in the watching process."""
     cached.Loader.get_template = base.Loader.get_template  # type: ignore[method-assign]
 
@@ -76,7 +76,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
         try:
             run()
         except Exception as error:
-            _start_again_when_mended(error, started)
+            _restart_after_fix(error, started)
 
     def end(*_: object) -> None:
         """Exit only once. Otherwise the parent's SIGTERM after Ctrl-C would interrupt ``stop``."""
@@ -92,7 +92,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
     autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own
     autoreload.autoreload_started.connect(_watch_all_modules)
     autoreload.file_changed.connect(_restart_for_translations)
-    system.hear_stop()
+    system.listen_for_stop()
     try:
         autoreload.run_with_reloader(watched)
     finally:
@@ -106,43 +106,46 @@ def _restart_until_stopped(companions: Companions) -> int:
     Django survives such errors only for ``runserver``. Any other command exits with 1 before watching a file.
     """
     arguments = autoreload.get_child_arguments()
-    environment = starting_environment() | {autoreload.DJANGO_AUTORELOAD_ENV: "true", _PID: str(os.getpid())}
+    environment = starting_environment() | {
+        autoreload.DJANGO_AUTORELOAD_ENV: "true",
+        _RELOADER_PID_VARIABLE: str(os.getpid()),
+    }
     if getattr(sys.stdout, "write_through", False):  # python -u
         environment.setdefault("PYTHONUNBUFFERED", "1")
     heard = signals.StopSignals(companions.kill)
 
     def is_over() -> bool:
-        return companions.look() or heard.first is not None
+        return companions.poll() or heard.first is not None
 
-    with signals.caught(heard):
+    with signals.handling_stop_signals(heard):
         companions.start()
         while True:
             started = time.time()
-            process = system.start(arguments, environment, close_fds=False)
+            process = system.start_process(arguments, environment, close_fds=False)
             while (status := process.poll()) is None and not is_over():
-                time.sleep(LOOK_EVERY)
+                time.sleep(POLL_SECONDS)
             if status == 1:
                 _wait_for_change(started, unless=is_over)
-            if is_over() or status not in (1, START_AGAIN):
+            if is_over() or status not in (1, RESTART_EXIT_CODE):
                 break
         code = 0 if is_over() else process.returncode
-        _stop(process, companions, asked=heard.first is not None)
+        _stop_children(process, companions, asked=heard.first is not None)
     return companions.code or code
 
 
-def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
+def _stop_children(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
     """Stop the watched process and the companions, and wait, so that the shell's prompt comes last."""
-    system.pass_on_stop(process, was_signalled=asked)
+    system.forward_stop(process, was_signalled=asked)
     companions.stop(asked=asked)
     while companions.are_running:
-        time.sleep(LOOK_EVERY)
-        companions.look()
+        time.sleep(POLL_SECONDS)
+        companions.poll()
     with suppress(subprocess.TimeoutExpired):
         process.wait(STOP_TIMEOUT)
     process.kill()
 
 
-def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
+def _restart_after_fix(error: Exception, started: float) -> NoReturn:
     """Print an error, wait for a code change, and exit for a restart.
 
     Django alone would watch only the imported modules and the module at fault.
@@ -152,22 +155,24 @@ def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
         sys.stderr.write(f"CommandError: {cause}\n")
     else:
         traceback.print_exception(cause)
-    _wait_for_change(started, *files_at_fault(cause))
-    end_process(START_AGAIN)
+    _wait_for_change(started, *files_in_traceback(cause))
+    end_process(RESTART_EXIT_CODE)
 
 
 def _wait_for_change(started: float, *further: str, unless: Callable[[], bool] = lambda: False) -> None:
     """Block until the project's code changes. Return immediately if it changed during the failed start."""
-    own = own_folders([*_listed(autoreload.iter_all_python_module_files), *map(Path, further)])
-    before, now = _times_in(own), time.time()
+    own = project_folders(
+        [*_list_files_with_retry(autoreload.iter_all_python_module_files), *map(Path, further)]
+    )
+    before, now = _module_mtimes(own), time.time()
     if unless() or any(started < changed <= now for changed in before.values()):
         return
     sys.stderr.write("Stopped by an error. Waiting for the code to change.\n")
-    while _times_in(own) == before and not unless():
+    while _module_mtimes(own) == before and not unless():
         time.sleep(autoreload.StatReloader.SLEEP_TIME)
 
 
-def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
+def _module_mtimes(folders: Iterable[Path]) -> dict[Path, float]:
     """Return the mtime of every module, imported or not, because the fix may be to add a missing module."""
     times = {}
     for file in modules_in(folders):
@@ -178,14 +183,17 @@ def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
 
 def _watch_all_modules(sender: Any, **_: Any) -> None:
     """Make the reloader also watch unimported modules, because a handler in another process may use them."""
-    imported, own = sender.watched_files, own_folders(_listed(autoreload.iter_all_python_module_files))
+    imported, own = (
+        sender.watched_files,
+        project_folders(_list_files_with_retry(autoreload.iter_all_python_module_files)),
+    )
     at_start = set(modules_in(own))
 
     def watched_files(**given: Any) -> list[Path]:
         modules = set(modules_in(own))
         for new in modules - at_start:  # Django ignores new files, but this may be an app's first jobs.py
             autoreload.trigger_reload(str(new))
-        return [*_listed(partial(imported, **given)), *modules]
+        return [*_list_files_with_retry(partial(imported, **given)), *modules]
 
     sender.watched_files = watched_files
 
@@ -196,7 +204,7 @@ def _restart_for_translations(file_path: Path, **_: Any) -> None:
         autoreload.trigger_reload(str(file_path))
 
 
-def _listed(files: Callable[[], Iterable[Path]]) -> list[Path]:
+def _list_files_with_retry(files: Callable[[], Iterable[Path]]) -> list[Path]:
     """List the modules' files, and retry if a module leaves ``sys.modules`` meanwhile.
 
     That happens when an import fails in another thread, and would end Django's reloader with a KeyError.

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-_ESCAPE = "backslashreplace"
+_ESCAPE_ERROR_HANDLER = "backslashreplace"
 
 
 class EscapingCommand(BaseCommand):
@@ -20,17 +20,20 @@ class EscapingCommand(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Turn on escaping for the whole process, including ``--help`` and whatever handlers print."""
-        _set_errors(sys.stdout, _ESCAPE)
+        _set_encoding_errors(sys.stdout, _ESCAPE_ERROR_HANDLER)
         super().run_from_argv(argv)
 
     def print_help(self, prog_name: str, subcommand: str) -> None:
         """Print the text for ``manage.py help``, with escaping."""
-        with _escaping(sys.stdout):
+        with _escape_unencodable(sys.stdout):
             super().print_help(prog_name, subcommand)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Escape under ``call_command`` too, and restore the caller's streams afterwards."""
-        with _escaping(options.get("stdout") or sys.stdout), _escaping(options.get("stderr")):
+        with (
+            _escape_unencodable(options.get("stdout") or sys.stdout),
+            _escape_unencodable(options.get("stderr")),
+        ):
             return super().execute(*args, **options)
 
     @property
@@ -40,16 +43,16 @@ class EscapingCommand(BaseCommand):
 
 
 @contextmanager
-def _escaping(stream: object) -> Iterator[None]:
+def _escape_unencodable(stream: object) -> Iterator[None]:
     before = getattr(stream, "errors", None)
-    _set_errors(stream, _ESCAPE)
+    _set_encoding_errors(stream, _ESCAPE_ERROR_HANDLER)
     try:
         yield
     finally:
-        _set_errors(stream, before)
+        _set_encoding_errors(stream, before)
 
 
-def _set_errors(stream: object, errors: str | None) -> None:
+def _set_encoding_errors(stream: object, errors: str | None) -> None:
     if isinstance(stream, io.TextIOWrapper) and stream.errors != errors:
         with suppress(OSError, ValueError):  # the stream is closed, or has been read from
             stream.reconfigure(errors=errors)

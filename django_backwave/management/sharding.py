@@ -10,12 +10,12 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.management.safe_output import EscapingCommand
-from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.errors import one_line_message
 
 
-def add_option(parser: CommandParser, what: str) -> None:
+def add_shard_option(parser: CommandParser, what: str) -> None:
     """Declare ``--shard``."""
     parser.add_argument(
         "--shard",
@@ -26,7 +26,7 @@ def add_option(parser: CommandParser, what: str) -> None:
     )
 
 
-def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
+def resolve_shard_aliases(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
     """Return the aliases that ``--shard`` names. ``all`` includes the default jobs' database too."""
     if not typed:
         return []
@@ -38,7 +38,7 @@ def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str
         raise CommandError('--shard needs BACKWAVE["SHARDS"], which is empty.', returncode=returncode)
     found: list[str] = []
     for text in [typed] if isinstance(typed, str) else typed:
-        for alias in [text] if text in known else map(cleaned, text.split(",")):
+        for alias in [text] if text in known else map(clean_input, text.split(",")):
             if alias not in (*known, "all"):
                 remedy = f"There are: {', '.join(known)}, and all."
                 raise CommandError(f"There is no shard {alias!r}. {remedy}", returncode=returncode)
@@ -46,7 +46,7 @@ def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str
     return list(dict.fromkeys(found))
 
 
-def checked_databases() -> list[str] | None:
+def databases_for_checks() -> list[str] | None:
     """Return ``databases`` for the system checks. With shards it is empty, because one may be unreachable.
 
     Since Django 6.1, the model checks connect to each MariaDB or MySQL alias unless ``databases`` is given.
@@ -61,7 +61,7 @@ class ShardSafeCommand(EscapingCommand):
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Run the system checks."""
-        kwargs.setdefault("databases", checked_databases())
+        kwargs.setdefault("databases", databases_for_checks())
         super().check(*args, **kwargs)
 
 
@@ -69,13 +69,13 @@ class ShardedCommand(ShardSafeCommand):
     """Runs on one database, or on each shard in ``--shard``, and then exits with the highest exit code."""
 
     #: The exit code if a database can't be used.
-    unusable = 1
+    database_error_exit_code = 1
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options that name databases."""
         where = "Where the jobs are. Default: where they are enqueued."
         parser.add_argument("--database", metavar="ALIAS", help=where)
-        add_option(parser, "Do it for each of these shards")
+        add_shard_option(parser, "Do it for each of these shards")
 
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Work on ``options["database"]``; return the exit code, and what ``--json`` prints."""
@@ -83,10 +83,12 @@ class ShardedCommand(ShardSafeCommand):
 
     def handle(self, **options: Any) -> None:
         """Run on each database, print the JSON if requested, and exit with the highest code."""
-        if aliases := named(options["shards"], returncode=self.unusable):
+        if aliases := resolve_shard_aliases(options["shards"], returncode=self.database_error_exit_code):
             if options["database"]:
-                raise CommandError("Give --shard or --database, and not both.", returncode=self.unusable)
-            results = {alias: self._run_on(alias, options) for alias in aliases}
+                raise CommandError(
+                    "Give --shard or --database, and not both.", returncode=self.database_error_exit_code
+                )
+            results = {alias: self._run_on_shard(alias, options) for alias in aliases}
             code = max(code for code, _ in results.values())
             content = {"exit_code": code, "shards": {alias: data for alias, (_, data) in results.items()}}
         else:
@@ -96,12 +98,12 @@ class ShardedCommand(ShardSafeCommand):
         if code:
             raise SystemExit(code)
 
-    def _run_on(self, alias: str, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+    def _run_on_shard(self, alias: str, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if not options.get("json"):
             self.stdout.write(self.style.MIGRATE_HEADING(f"== {alias}"))
         try:
             with shards.in_database(alias):
                 return self.run(**options | {"database": alias})
         except (CommandError, DatabaseError, InterfaceError) as error:  # continue with the other shards
-            self.stderr.write(f"{alias}: {one_line(error)}")
-            return self.unusable, {"error": one_line(error)}
+            self.stderr.write(f"{alias}: {one_line_message(error)}")
+            return self.database_error_exit_code, {"error": one_line_message(error)}

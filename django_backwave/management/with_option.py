@@ -13,50 +13,50 @@ from django_backwave import mistakes, system
 from django_backwave.worker.processes.child import own_command_line
 from django_backwave.worker.processes.companions import Companion
 
-_QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
-_FOR_A_SHELL = re.compile(r"[|&;<>`]+|\$\w*")
+_QUOTED_PATTERN = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
+_SHELL_SYNTAX_PATTERN = re.compile(r"[|&;<>`]+|\$\w*")
 
 
-def companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
+def parse_companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
     """Return the program that ``text`` names: a management command or an executable. Raises CommandError."""
-    name, *arguments = words = _words(text)
+    name, *arguments = words = _split_command(text)
     if "runserver" in words and "--noreload" not in words and not reloads:
         advice = "runserver restarts when code changes, but the workers keep the old code. Add --reload."
         mistakes.log("workers_not_reloaded", "", advice)
     if name in get_commands():
         further = [f"--pythonpath={pythonpath}"] if pythonpath else []  # --settings is in the environment
-        return Companion(name, [*_manage_py(text), name, *further, *arguments])
+        return Companion(name, [*_manage_py_prefix(text), name, *further, *arguments])
     # Search the virtual environment too, because a service runs .venv/bin/python without activating it.
     scripts = [sysconfig.get_path("scripts")] if sys.prefix != sys.base_prefix else []
     if file := shutil.which(name, path=os.pathsep.join([*scripts, *os.get_exec_path()])):
         return Companion(name, [file, *arguments])
-    raise _refusal(
+    raise _option_error(
         text,
         f"{name!r} is neither a management command nor an executable file. Write runserver, a program on the "
         "PATH, or a path such as ./start.sh, in quotes of its own if it has spaces",
     )
 
 
-def _words(text: str) -> list[str]:
+def _split_command(text: str) -> list[str]:
     try:
         words = system.split_command(text)
     except ValueError as error:
-        raise _refusal(text, f"{str(error).lower()}. Quote its words as for a shell") from None
+        raise _option_error(text, f"{str(error).lower()}. Quote its words as for a shell") from None
     if not words:
-        raise _refusal(text, "it names no program. Write one, such as runserver")
-    if found := _FOR_A_SHELL.search(_QUOTED.sub("", text)):
-        remedy = f"Give each program a --with of its own, or write: {system.in_shell(text)}"
-        raise _refusal(text, f"{found[0]} needs a shell, and there is none. {remedy}")
+        raise _option_error(text, "it names no program. Write one, such as runserver")
+    if found := _SHELL_SYNTAX_PATTERN.search(_QUOTED_PATTERN.sub("", text)):
+        remedy = f"Give each program a --with of its own, or write: {system.shell_command(text)}"
+        raise _option_error(text, f"{found[0]} needs a shell, and there is none. {remedy}")
     return words
 
 
-def _manage_py(text: str) -> list[str]:
+def _manage_py_prefix(text: str) -> list[str]:
     """Return this process's command line up to, but not including, the command's name."""
     if not sys.argv[1:] or sys.argv[1] not in get_commands():  # such a script would start itself endlessly
-        raise _refusal(text, f"{sys.argv[0]} takes no command's name. Write: python manage.py {text}")
+        raise _option_error(text, f"{sys.argv[0]} takes no command's name. Write: python manage.py {text}")
     command_line = own_command_line()
     return command_line[: command_line.index(sys.argv[1])]
 
 
-def _refusal(text: str, why: str) -> CommandError:
+def _option_error(text: str, why: str) -> CommandError:
     return CommandError(f"--with {text!r}: {why}", returncode=2)

@@ -14,7 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import ExpressionWrapper, F, OrderBy
 from django.db.models.expressions import Combinable
 
-from django_backwave.base.timestamps import for_users, to_utc
+from django_backwave.base.timestamps import to_project_datetime, to_utc
 from django_backwave.core.jsontext import decode_json, encode_json
 
 # Fields are generic for type checkers, but can't be subscripted at run time.
@@ -41,7 +41,7 @@ def _exact_collation(connection: BaseDatabaseWrapper) -> str | None:
     return "C" if connection.vendor == "postgresql" else None
 
 
-class _Exact(_Field):
+class _ExactCollationMixin(_Field):
     """Gives a text column the vendor's byte-wise collation."""
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
@@ -50,24 +50,28 @@ class _Exact(_Field):
 
 
 #: Marks a value in ``dumpdata`` output as JSON-encoded, to distinguish it from a plain string.
-_DUMPED = "$json:"
+_DUMP_PREFIX = "$json:"
 
 _NOT_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 
 
-class _AnyText(_Exact):
+class _DumpableTextMixin(_ExactCollationMixin):
     """Lets ``dumpdata`` write any string, by JSON-encoding strings that XML can't represent."""
 
     def value_to_string(self, obj: models.Model) -> str:
         """Return the text for a dump."""
         text = super().value_to_string(obj)
-        return _DUMPED + json.dumps(text) if text.startswith(_DUMPED) or _NOT_IN_XML.search(text) else text
+        return (
+            _DUMP_PREFIX + json.dumps(text)
+            if text.startswith(_DUMP_PREFIX) or _NOT_IN_XML.search(text)
+            else text
+        )
 
     def to_python(self, value: Any) -> Any:
         """Decode what ``dumpdata`` has written."""
-        if isinstance(value, str) and value.startswith(f'{_DUMPED}"'):
+        if isinstance(value, str) and value.startswith(f'{_DUMP_PREFIX}"'):
             with suppress(ValueError):
-                return json.loads(value.removeprefix(_DUMPED))
+                return json.loads(value.removeprefix(_DUMP_PREFIX))
         return super().to_python(value)
 
     def get_prep_value(self, value: Any) -> Any:
@@ -75,15 +79,15 @@ class _AnyText(_Exact):
         return value if isinstance(value, str) else super().get_prep_value(value)
 
 
-class ExactCharField(_AnyText, _CharField):
+class ExactCharField(_DumpableTextMixin, _CharField):
     """A CharField that compares byte for byte: "order:A" differs from "order:a", and "x" from "x "."""
 
 
-class ExactTextField(_AnyText, _TextField):
+class ExactTextField(_DumpableTextMixin, _TextField):
     """A TextField that stores any text, whatever the database's default character set."""
 
 
-class JSONTextField(_Exact, _AnyTextField):
+class JSONTextField(_ExactCollationMixin, _AnyTextField):
     """A JSON value, stored as text exactly as it was encoded.
 
     Native JSON column types alter values: jsonb turns 1e22 into an integer and reorders keys, and MySQL
@@ -105,12 +109,12 @@ class JSONTextField(_Exact, _AnyTextField):
 
     def to_python(self, value: Any) -> Any:
         """Decode what ``dumpdata`` has written. Older dumps have the value itself."""
-        is_dumped = isinstance(value, str) and value.startswith(_DUMPED)
-        return decode_json(value.removeprefix(_DUMPED)) if is_dumped else value
+        is_dumped = isinstance(value, str) and value.startswith(_DUMP_PREFIX)
+        return decode_json(value.removeprefix(_DUMP_PREFIX)) if is_dumped else value
 
     def value_to_string(self, obj: models.Model) -> Any:
         """Give ``dumpdata`` a string, because its XML format accepts only strings."""
-        return _DUMPED + encode_json(self.value_from_object(obj))
+        return _DUMP_PREFIX + encode_json(self.value_from_object(obj))
 
 
 class EncodedJSON(str):
@@ -119,7 +123,7 @@ class EncodedJSON(str):
     __slots__ = ()
 
 
-def readable(sql: str, vendor: str = "postgresql") -> str:
+def safe_timestamp_sql(sql: str, vendor: str = "postgresql") -> str:
     """Wrap an SQL timestamp expression so that its value always fits a Python datetime.
 
     PostgreSQL's infinities and distant years are clamped. Invalid values on SQLite and MySQL become NULL.
@@ -137,7 +141,7 @@ def readable(sql: str, vendor: str = "postgresql") -> str:
     return f"CASE WHEN {is_valid} THEN {sql} END"
 
 
-def by_instant(name: str, *, descending: bool = False) -> OrderBy:
+def timestamp_order(name: str, *, descending: bool = False) -> OrderBy:
     """Order by a timestamp column so that its index is used, even if ``values_list`` selects the column.
 
     Django would otherwise order by the selected expression, which ``safe_timestamp_sql`` has wrapped.
@@ -145,7 +149,7 @@ def by_instant(name: str, *, descending: bool = False) -> OrderBy:
     return OrderBy(ExpressionWrapper(F(name), output_field=InstantField()), descending=descending)
 
 
-def as_text(name: str) -> ExpressionWrapper[F]:
+def select_raw_text(name: str) -> ExpressionWrapper[F]:
     """Select a column as the text that is stored, without decoding its JSON."""
     return ExpressionWrapper(F(name), output_field=models.TextField())
 
@@ -179,7 +183,7 @@ class InstantField(_DateTimeField):
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
         """Guard against invalid values. On PostgreSQL without USE_TZ, select UTC: local time is ambiguous."""
         vendor = compiler.connection.vendor
-        shown = readable(sql, vendor)
+        shown = safe_timestamp_sql(sql, vendor)
         params = tuple(params) * shown.count(sql)
         if vendor == "postgresql" and not settings.USE_TZ:
             return f"(({shown}) AT TIME ZONE 'UTC')", params
@@ -193,4 +197,4 @@ class InstantField(_DateTimeField):
         if connection.vendor == "postgresql" and settings.USE_TZ:
             return value.astimezone(UTC)
         value = value.replace(tzinfo=UTC)  # whatever zone the backend assumed, the column is UTC
-        return value if settings.USE_TZ else for_users(value)
+        return value if settings.USE_TZ else to_project_datetime(value)

@@ -8,7 +8,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.ddl_references import Statement
 
 
-class _PerVendor(models.Index):
+class _PerVendorIndex(models.Index):
     """An index whose definition depends on the database."""
 
     def create_sql(
@@ -19,13 +19,13 @@ class _PerVendor(models.Index):
         **kwargs: Any,
     ) -> Statement:
         """Return the statement for the editor's vendor."""
-        return self._plain(schema_editor).create_sql(model, schema_editor, using=using, **kwargs)
+        return self._index_for_vendor(schema_editor).create_sql(model, schema_editor, using=using, **kwargs)
 
-    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+    def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         raise NotImplementedError
 
 
-class StateIndex(_PerVendor):
+class StateIndex(_PerVendorIndex):
     """Partial on PostgreSQL; elsewhere a plain index that starts with the state.
 
     SQLite has partial indexes, too, but does not use them for a state that is a bound parameter, and
@@ -41,7 +41,7 @@ class StateIndex(_PerVendor):
         path, args, kwargs = super().deconstruct()
         return path, args, {**kwargs, "states": list(self.states)}
 
-    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+    def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         if schema_editor.connection.vendor == "postgresql":
             lone = len(self.states) == 1
             state = models.Q(state=self.states[0]) if lone else models.Q(state__in=list(self.states))
@@ -53,8 +53,8 @@ class StateIndex(_PerVendor):
 class PresentIndex(StateIndex):
     """A ``StateIndex`` that also omits rows whose first column is null, if the database supports that."""
 
-    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
-        index = super()._plain(schema_editor)
+    def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+        index = super()._index_for_vendor(schema_editor)
         if schema_editor.connection.features.supports_partial_indexes:
             present = models.Q(**{f"{self.fields[0]}__isnull": False})
             index.condition = present if index.condition is None else index.condition & present
@@ -64,17 +64,17 @@ class PresentIndex(StateIndex):
 class WaitingIndex(StateIndex):
     """On SQLite, indexes only jobs with a lane, because the claim index covers the other waiting jobs."""
 
-    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
-        index = super()._plain(schema_editor)
+    def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+        index = super()._index_for_vendor(schema_editor)
         if schema_editor.connection.vendor == "sqlite":
             index.condition = models.Q(lane__isnull=False)
         return index
 
 
-class FilledIndex(_PerVendor):
+class FilledIndex(_PerVendorIndex):
     """Leaves out the rows whose first column is null, where the database can."""
 
-    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+    def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         partial = schema_editor.connection.features.supports_partial_indexes
         filled = models.Q(**{f"{self.fields[0]}__isnull": False}) if partial else None
         return models.Index(fields=self.fields, name=self.name, condition=filled)

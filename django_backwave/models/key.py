@@ -63,14 +63,14 @@ class Key(models.Model):
     @staticmethod
     def id_of(queue: str, key: str) -> UUID:
         """Return the id of a queue and key. NUL can separate them, because neither contains one."""
-        return _hashed("\0".join((queue, key)))
+        return _hash_to_uuid("\0".join((queue, key)))
 
     @staticmethod
     def former_id_of(queue: str, key: str) -> UUID:
         """Return the id as release 0.2 computed it, which used the name of a ``(str, Enum)`` member."""
-        return _hashed(f"{queue}\0{key}")
+        return _hash_to_uuid(f"{queue}\0{key}")
 
 
-def _hashed(text: str) -> UUID:
+def _hash_to_uuid(text: str) -> UUID:
     digest = blake2b(text.encode(), digest_size=16).digest()
     return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version

@@ -20,34 +20,34 @@ from django.core.exceptions import EmptyResultSet
 from django.db import DatabaseError, connections, models
 from django.db.models.expressions import Col
 
-from django_backwave.models.fields import InstantField, JSONTextField, readable
+from django_backwave.models.fields import InstantField, JSONTextField, safe_timestamp_sql
 
-_skips = ContextVar("backwave_skips_unreadable", default=False)
+_skip_unreadable = ContextVar("backwave_skips_unreadable", default=False)
 
 
 @contextmanager
-def skipping(on: bool = True) -> Iterator[None]:
+def skipping_unreadable(on: bool = True) -> Iterator[None]:
     """Within the block, queries with ``.using()`` leave out rows in which a selected value is unreadable.
 
     Only for code that writes nothing.
     """
-    token = _skips.set(on)
+    token = _skip_unreadable.set(on)
     try:
         yield
     finally:
-        _skips.reset(token)
+        _skip_unreadable.reset(token)
 
 
-def trusting_first[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
+def read_optimistically[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
     """Read without filtering unreadable rows, and repeat with the costly filter only if that read fails.
 
     Call it inside ``skipping_unreadable()``.
     """
     try:
-        with skipping(False):
+        with skipping_unreadable(False):
             return read()
     except Exception as error:
-        if not is_unreadable(error):
+        if not is_unreadable_error(error):
             raise
     on_failure()
     return read()
@@ -59,7 +59,11 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
     def using(self, alias: str | None) -> Self:
         """Choose the database. Inside ``skipping_unreadable()``, also exclude unreadable rows."""
         rows = super().using(alias)
-        if _skips.get() and connections[rows.db].vendor != "postgresql" and not rows.query.is_sliced:
+        if (
+            _skip_unreadable.get()
+            and connections[rows.db].vendor != "postgresql"
+            and not rows.query.is_sliced
+        ):
             return rows.exclude(_SelectsUnreadable())
         return rows
 
@@ -67,11 +71,11 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
         """Leave out rows with an unreadable value in a loaded column. Call it after ``only`` or ``defer``."""
         mask: dict[Any, Any] = self.query.get_select_mask()
         loaded = [field for field in self.model._meta.concrete_fields if not mask or field in mask]
-        names = [field.attname for field in at_risk(loaded, self.db)]
+        names = [field.attname for field in corruptible_fields(loaded, self.db)]
         return self.exclude(Unreadable(*names)) if names else self
 
 
-def at_risk(fields: Iterable[Any], using: str) -> list[Any]:
+def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:
     """Return the fields in which this database can hold an unreadable value."""
     vendor = connections[using].vendor
     return [
@@ -88,9 +92,11 @@ class Unreadable(models.Func):
 
     def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
         """Return the SQL."""
-        define_functions(connection)
+        register_sqlite_function(connection)
         columns = self._columns(compiler)
-        conditions = (_unsound(each.target, compiler.compile(each)[0], connection.vendor) for each in columns)
+        conditions = (
+            _unreadable_sql(each.target, compiler.compile(each)[0], connection.vendor) for each in columns
+        )
         return f"({' OR '.join(conditions)})", ()
 
     def _columns(self, compiler: Any) -> list[Any]:
@@ -101,9 +107,13 @@ class _SelectsUnreadable(Unreadable):
     """Like ``Unreadable``, for all columns of this package's tables that the final query selects."""
 
     def _columns(self, compiler: Any) -> list[Any]:
-        selected = (compiler.select or ()) if _skips.get() else ()
+        selected = (compiler.select or ()) if _skip_unreadable.get() else ()
         parts = _columns_in(expression for expression, *_ in selected)
-        if not (columns := [each for each in parts if at_risk([each.target], compiler.connection.alias)]):
+        if not (
+            columns := [
+                each for each in parts if corruptible_fields([each.target], compiler.connection.alias)
+            ]
+        ):
             raise EmptyResultSet
         return columns
 
@@ -117,37 +127,39 @@ def _columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
             yield from _columns_in(each.get_source_expressions())
 
 
-def define_functions(connection: Any) -> None:
+def register_sqlite_function(connection: Any) -> None:
     """Register the SQL function with which ``Unreadable`` validates UTF-8 on an SQLite connection."""
     if connection.vendor == "sqlite":
         connection.ensure_connection()
         if getattr(connection, "backwave_checks_text", None) is not connection.connection:
-            connection.connection.create_function("backwave_is_text", 1, _is_text, deterministic=True)
+            connection.connection.create_function("backwave_is_text", 1, _is_utf8, deterministic=True)
             connection.backwave_checks_text = connection.connection
 
 
-def _unsound(field: Any, column: str, vendor: str) -> str:
+def _unreadable_sql(field: Any, column: str, vendor: str) -> str:
     if isinstance(field, InstantField):
-        return f"{column} IS NOT NULL AND {readable(column, vendor)} IS NULL"
-    return f"{column} IS NOT NULL AND {_unsound_sqlite(getattr(field, 'target_field', field), column)}"
+        return f"{column} IS NOT NULL AND {safe_timestamp_sql(column, vendor)} IS NULL"
+    return f"{column} IS NOT NULL AND {_wrong_type_sqlite_sql(getattr(field, 'target_field', field), column)}"
 
 
-_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+_UNREADABLE_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
-def is_unreadable(error: Exception) -> bool:
+def is_unreadable_error(error: Exception) -> bool:
     """Whether an exception during a read may have been caused by an unreadable row."""
     # SQLite reports invalid UTF-8 as a database error.
-    return isinstance(error, _ERRORS) or (isinstance(error, DatabaseError) and "decode" in str(error))
+    return isinstance(error, _UNREADABLE_ERRORS) or (
+        isinstance(error, DatabaseError) and "decode" in str(error)
+    )
 
 
-def require(fits: bool) -> None:
+def require_readable(fits: bool) -> None:
     """Unless ``fits``, raise an error that ``is_unreadable_error`` recognises."""
     if not fits:
         raise TypeError("a column holds a value of another type, which can only have been written by hand")
 
 
-def is_sound(row: models.Model) -> bool:
+def has_valid_types(row: models.Model) -> bool:
     """Whether every loaded field of an instance has its column's type."""
     deferred = row.get_deferred_fields()
     fields = (field for field in row._meta.concrete_fields if field.attname not in deferred)
@@ -160,12 +172,12 @@ def is_sound(row: models.Model) -> bool:
 def stored_type(field: Any) -> Any:
     """Return the type that a column's values have, unless somebody has edited them by hand."""
     target = field.target_field if isinstance(field, models.ForeignKey) else field
-    kind = next((kind for fields, kind in _KINDS.items() if isinstance(target, fields)), object)
+    kind = next((kind for fields, kind in _TYPE_BY_FIELD_CLASS.items() if isinstance(target, fields)), object)
     return kind | None if field.null else kind
 
 
 #: The Python type of each field class's values. Subclasses come before their base classes.
-_KINDS: dict[type[models.Field[Any, Any]], Any] = {
+_TYPE_BY_FIELD_CLASS: dict[type[models.Field[Any, Any]], Any] = {
     InstantField: datetime,
     models.UUIDField: UUID,
     models.FloatField: float | int,
@@ -175,7 +187,7 @@ _KINDS: dict[type[models.Field[Any, Any]], Any] = {
 }
 
 
-def _unsound_sqlite(field: models.Field[Any, Any], column: str) -> str:
+def _wrong_type_sqlite_sql(field: models.Field[Any, Any], column: str) -> str:
     if isinstance(field, models.UUIDField):
         return f"(typeof({column}) <> 'text' OR length({column}) <> 32 OR {column} GLOB '*[^0-9a-f]*')"
     if isinstance(field, models.FloatField):
@@ -185,7 +197,7 @@ def _unsound_sqlite(field: models.Field[Any, Any], column: str) -> str:
     return f"(typeof({column}) <> 'text' OR NOT backwave_is_text(CAST({column} AS BLOB)))"
 
 
-def _is_text(value: bytes | None) -> bool:
+def _is_utf8(value: bytes | None) -> bool:
     try:
         (value or b"").decode()
     except UnicodeDecodeError:

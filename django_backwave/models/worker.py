@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.bounds import LONGEST, WORKER_LENGTH
+from django_backwave.core.bounds import MAX_SECONDS, WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
@@ -19,11 +19,11 @@ STRICT_KEY = "worker:strict"
 POOLED_KEY = "worker:pooled"
 
 
-def _are_names(value: Any) -> bool:
+def _is_string_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
 
-class Unleased(NamedTuple):
+class UnleasedHandler(NamedTuple):
     """A handler that still occupies a slot after its attempt has ended, and for how many seconds."""
 
     job: str
@@ -74,7 +74,7 @@ class Worker(models.Model):
         """Read an invalid list of names as an empty one."""
         worker: Worker = super().from_db(*args, **options)
         for field in ("queues", "excluded_queues", "names", "schedules"):
-            if not _are_names(vars(worker).get(field, [])) and (
+            if not _is_string_list(vars(worker).get(field, [])) and (
                 field == "names" or getattr(worker, field) is not None
             ):
                 setattr(worker, field, [])
@@ -86,13 +86,13 @@ class Worker(models.Model):
         return rule if isinstance(rule, str) else None
 
     @property
-    def unleased_handlers(self) -> list[Unleased]:
+    def unleased_handlers(self) -> list[UnleasedHandler]:
         """The handlers that occupy a slot without a lease. Invalid entries are skipped."""
         found = []
         for each in self.unleased if isinstance(self.unleased, list) else ():
             match each:
-                case [str(job), str(name), int(seconds) | float(seconds)] if 0 <= seconds < LONGEST:
-                    found.append(Unleased(job, name, seconds))
+                case [str(job), str(name), int(seconds) | float(seconds)] if 0 <= seconds < MAX_SECONDS:
+                    found.append(UnleasedHandler(job, name, seconds))
         return found
 
     @property

@@ -7,54 +7,56 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError
 
 from django_backwave import conf
-from django_backwave.amqp.broker_settings import configured
+from django_backwave.amqp.broker_settings import configured_broker
 from django_backwave.amqp.receivers import declared
 from django_backwave.core.bridge import INBOX, MESSAGES, QUEUES
 from django_backwave.exceptions import BrokerUnavailable
-from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
-from django_backwave.monitoring.doctor_checks.results import counted
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity
+from django_backwave.monitoring.doctor_checks.results import format_count
+from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.common.pending_jobs import ready_jobs
-from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.timeouts import time_limit
 
 
-def examine_bridge(limits: Limits) -> Iterator[Result]:
+def run_bridge_checks(limits: CheckLimits) -> Iterator[CheckResult]:
     """Yield the results of the checks ``rabbitmq``, ``broker-queues`` and ``bridge-workers``."""
     has_broker = conf.value("RABBITMQ") is not None
     if has_broker:
-        yield from _of_the_broker()
-    if has_broker or len(watched()) > 1:
-        yield _of_the_workers(limits, has_broker=has_broker)
+        yield from _check_broker()
+    if has_broker or len(aliases_with_jobs()) > 1:
+        yield _check_bridge_workers(limits, has_broker=has_broker)
 
 
-def _of_the_broker() -> Iterator[Result]:
+def _check_broker() -> Iterator[CheckResult]:
     try:
-        from django_backwave.amqp.rabbit.queue_inspection import STREAM_LOSES, STREAM_REMEDY, survey
+        from django_backwave.amqp.rabbit.queue_inspection import STREAM_PROBLEM, STREAM_REMEDY, inspect_queues
 
-        depths = survey(broker, declared()) if (broker := configured()) else {}
+        depths = inspect_queues(broker, declared()) if (broker := configured_broker()) else {}
     except (BrokerUnavailable, ImportError, ImproperlyConfigured) as error:
         remedy = "Run manage.py check, and make sure that RabbitMQ is up. Messages wait until it is back."
-        yield _result("rabbitmq", Severity.WARNING, f"cannot be used: {str(error).rstrip('.')}.", remedy)
+        yield _make_result("rabbitmq", Severity.WARNING, f"cannot be used: {str(error).rstrip('.')}.", remedy)
         return
-    yield _result("rabbitmq", Severity.OK, f"{broker} accepts the login.")
+    yield _make_result("rabbitmq", Severity.OK, f"{broker} accepts the login.")
     for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
-        yield _result("broker-queues", Severity.WARNING, f"{queue}: {STREAM_LOSES}.", f"{STREAM_REMEDY}.")
+        yield _make_result(
+            "broker-queues", Severity.WARNING, f"{queue}: {STREAM_PROBLEM}.", f"{STREAM_REMEDY}."
+        )
     summaries = [
-        f"{queue}: {counted(depth.messages, 'message')}, {counted(depth.consumers, 'consumer')}."
+        f"{queue}: {format_count(depth.messages, 'message')}, {format_count(depth.consumers, 'consumer')}."
         if depth
         else f"{queue}: missing."
         for queue, depth in depths.items()
     ]
     if not all(depth and depth.consumers for depth in depths.values()):
         remedy = "Start manage.py backwave_consume, with --declare for a missing broker queue."
-        yield _result("broker-queues", Severity.WARNING, " ".join(summaries), remedy)
+        yield _make_result("broker-queues", Severity.WARNING, " ".join(summaries), remedy)
     elif summaries:
-        yield _result("broker-queues", Severity.OK, " ".join(summaries))
+        yield _make_result("broker-queues", Severity.OK, " ".join(summaries))
 
 
-def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
-    needed = {using: set[str]() for using in watched()}
+def _check_bridge_workers(limits: CheckLimits, *, has_broker: bool) -> CheckResult:
+    needed = {using: set[str]() for using in aliases_with_jobs()}
     if has_broker:
         needed[conf.jobs_database()].add(MESSAGES)
         for receiver in declared().values():
@@ -63,14 +65,14 @@ def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
     for using, queues in needed.items():
         with suppress(DatabaseError), time_limit(limits.timeout, using):  # the tables may be missing there
             queues |= {queue for queue in QUEUES if ready_jobs(using).filter(queue=queue).exists()}
-            if unserved := Figures(using).without_workers(queues):
+            if unserved := Metrics(using).queues_without_workers(queues):
                 option = "--shard" if using in conf.shards() else "--database"
                 commands.append(f"{option} {using} --queue {','.join(unserved)}")
     if not commands:
-        return _result("bridge-workers", Severity.OK, "nothing found")
+        return _make_result("bridge-workers", Severity.OK, "nothing found")
     text = f"no live worker serves {'; '.join(commands)}."
-    return _result("bridge-workers", Severity.WARNING, text, "Start backwave_worker with these options.")
+    return _make_result("bridge-workers", Severity.WARNING, text, "Start backwave_worker with these options.")
 
 
-def _result(check: str, severity: Severity, text: str, remedy: str = "") -> Result:
-    return Result(check=check, severity=severity, text=text, remedy=remedy)
+def _make_result(check: str, severity: Severity, text: str, remedy: str = "") -> CheckResult:
+    return CheckResult(check=check, severity=severity, text=text, remedy=remedy)

@@ -6,53 +6,58 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave import conf
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.client import registry
-from django_backwave.models.readable import skipping
+from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.doctor_checks import Limits, Result, Severity, steps
+from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity, steps
 from django_backwave.monitoring.doctor_checks.results import Unavailable
-from django_backwave.monitoring.doctor_checks.run_checks import Group, answers, groups
-from django_backwave.monitoring.findings import Concern, ask_why
-from django_backwave.monitoring.reads.metrics import Bounds, Figures
-from django_backwave.store.reads.pauses import MOST_NAMED
-from django_backwave.store.reads.queues import MOST
+from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, all_check_groups, run_check_group
+from django_backwave.monitoring.findings import Concern, why_command_hint
+from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from django_backwave.store.reads.pauses import MAX_NAMED
+from django_backwave.store.reads.queues import MAX_COUNT
 
 #: The rule checks that report an error and not a warning, because they find rows this package never writes.
-ERRORS = {"stranded-children"}
+ERROR_CHECKS = {"stranded-children"}
 
-CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
+RULE_CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
 
 
-def examine(
+def run_all_checks(
     *,
     known: Collection[str] | None,
-    limits: Limits | None = None,
+    limits: CheckLimits | None = None,
     using: str,
     others: Sequence[str] = (),
     now: datetime | None = None,
-) -> list[Result]:
+) -> list[CheckResult]:
     """Return the result of every check, in a fixed order. Writes nothing and holds no snapshot.
 
     ``known`` are the job names that this code defines, or None if discovery failed. A check that can't run
     reports that in its result, and the others continue. The rules also run on the databases in ``others``.
     """
-    limits = limits or Limits()
-    bounds = Bounds(dead=max(MOST, limits.dead + 1), waiting=max(MOST, limits.dead + 1), children=limits.rows)
-    metrics = Figures(using, bounds, is_main=True, now=now)
-    elsewhere = [Figures(each, bounds) for each in others]
-    rule_groups = [Group((check,), partial(_check, check, metrics, elsewhere, limits)) for check in CHECKS]
-    rule_groups.append(Group(("undeclared-steps",), partial(_check_steps, known, limits, using)))
-    all_groups = list(groups(known, rule_groups, limits, using, now))
+    limits = limits or CheckLimits()
+    bounds = ReadBounds(
+        dead=max(MAX_COUNT, limits.dead + 1), waiting=max(MAX_COUNT, limits.dead + 1), children=limits.rows
+    )
+    metrics = Metrics(using, bounds, is_main=True, now=now)
+    elsewhere = [Metrics(each, bounds) for each in others]
+    rule_groups = [
+        CheckGroup((check,), partial(_check_rules, check, metrics, elsewhere, limits))
+        for check in RULE_CHECKS
+    ]
+    rule_groups.append(CheckGroup(("undeclared-steps",), partial(_check_steps, known, limits, using)))
+    all_groups = list(all_check_groups(known, rule_groups, limits, using, now))
     if elsewhere:  # last, because the rules' reads reveal which databases don't answer
-        all_groups.append(Group(("other-databases",), partial(_check_others, elsewhere)))
-    results = [result for group in all_groups for result in answers(group, limits, using)]
-    return _after_write_lock(results)
+        all_groups.append(CheckGroup(("other-databases",), partial(_check_other_databases, elsewhere)))
+    results = [result for group in all_groups for result in run_check_group(group, limits, using)]
+    return _prioritize_write_lock(results)
 
 
-def _after_write_lock(results: list[Result]) -> list[Result]:
+def _prioritize_write_lock(results: list[CheckResult]) -> list[CheckResult]:
     """If SQLite's write lock blocks the workers, advise fixing it first, because it causes other warnings."""
-    locked = reason("database-locked").text
+    locked = build_reason("database-locked").text
     lock = next((each for each in results if each.text == locked), None)
     if lock is None:
         return results
@@ -64,9 +69,9 @@ def _after_write_lock(results: list[Result]) -> list[Result]:
     ]
 
 
-def _check_others(elsewhere: Sequence[Figures]) -> Iterator[Result]:
+def _check_other_databases(elsewhere: Sequence[Metrics]) -> Iterator[CheckResult]:
     if away := [each.using for each in elsewhere if each.failed]:
-        yield Result(
+        yield CheckResult(
             check="other-databases",
             severity=Severity.WARNING,
             text=" ".join(f"{using}: The database does not answer." for using in away),
@@ -75,43 +80,45 @@ def _check_others(elsewhere: Sequence[Figures]) -> Iterator[Result]:
         )
 
 
-def _check_steps(known: Collection[str] | None, limits: Limits, using: str) -> Iterator[Result]:
+def _check_steps(known: Collection[str] | None, limits: CheckLimits, using: str) -> Iterator[CheckResult]:
     if known is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
     declared = {name: task.steps for name in known if (task := registry.resolve(name)) is not None}
-    return steps.check_words(declared, limits, using=using)
+    return steps.check_undeclared_steps(declared, limits, using=using)
 
 
-def _given(limits: Limits) -> rules.Thresholds:
+def _thresholds_from_options(limits: CheckLimits) -> rules.Thresholds:
     """Return the thresholds given as command options. The others come from the setting ``THRESHOLDS``."""
     flags = {"max_due_age": limits.due_age, "max_paused": limits.pause_age, "max_running": limits.running}
-    given = rules.thresholds_of(flags | {"max_dead": limits.dead})
+    given = rules.thresholds_from_options(flags | {"max_dead": limits.dead})
     if limits.due_age is not None:  # that option is meant for backlogs, so cap it for the rules below
         brief = min(conf.threshold("max_standstill", None), limits.due_age)
         given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), brief)
-        given["schedule-failing"] = rules.ANY
+        given["schedule-failing"] = rules.ALWAYS_EXCEEDED
     return given
 
 
-def _check(check: str, metrics: Figures, elsewhere: Sequence[Figures], limits: Limits) -> Iterator[Result]:
-    def concerns(source: Figures) -> list[Concern]:
+def _check_rules(
+    check: str, metrics: Metrics, elsewhere: Sequence[Metrics], limits: CheckLimits
+) -> Iterator[CheckResult]:
+    def concerns(source: Metrics) -> list[Concern]:
         rule_names = [name for name, rule in rules.RULES.items() if rule.check == check]
-        all_found = rules.found(source, rule_names)
-        return [each for each in all_found if rules.needs_attention(each, _given(limits))]
+        all_found = rules.find_concerns(source, rule_names)
+        return [each for each in all_found if rules.needs_attention(each, _thresholds_from_options(limits))]
 
-    with skipping():
+    with skipping_unreadable():
         found = concerns(metrics)
-        why_hints = [ask_why(found)]
-    for other in (each for each in elsewhere if not (each.failed or each.absent)):
+        why_hints = [why_command_hint(found)]
+    for other in (each for each in elsewhere if not (each.failed or each.lacks_tables)):
         other_concerns = other.read(partial(concerns, other)) or []
         found += [each._replace(text=f"{other.using}: {each.text}") for each in other_concerns]
         if other_concerns:
-            why_hints.append(other.read(partial(ask_why, other_concerns, other.using)) or "")
-    if named := found[:MOST_NAMED]:
+            why_hints.append(other.read(partial(why_command_hint, other_concerns, other.using)) or "")
+    if named := found[:MAX_NAMED]:
         more = " backwave_status lists the others." if named != found else ""
-        yield Result(
+        yield CheckResult(
             check=check,
-            severity=Severity.ERROR if check in ERRORS else Severity.WARNING,
+            severity=Severity.ERROR if check in ERROR_CHECKS else Severity.WARNING,
             text=" ".join(dict.fromkeys(each.text for each in named)) + more,
             remedy=" ".join(filter(None, [*dict.fromkeys(each.remedy for each in named), *why_hints])),
         )

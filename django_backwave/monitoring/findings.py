@@ -13,7 +13,7 @@ from django.utils.translation import ngettext
 from django_backwave import conf
 from django_backwave.amqp import receivers
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.why_messages import for_sqlite, reason, visible
+from django_backwave.base.why_messages import build_reason, quote_if_unprintable, with_sqlite_caveat
 from django_backwave.client import discovery
 from django_backwave.core.bridge import MESSAGES, OUTBOX
 from django_backwave.core.states import CANCELLED, GIVEN_UP, RUNNING
@@ -23,24 +23,24 @@ from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import limits, locks, stuck_children, wait_verdicts
 from django_backwave.monitoring.reads.key_waits import KeyWait
-from django_backwave.monitoring.reads.lane_waits import Cause, Wait
-from django_backwave.monitoring.reads.metrics import MOST_READ, Figures
+from django_backwave.monitoring.reads.lane_waits import LaneWait, WaitCause
+from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
 from django_backwave.monitoring.reads.sequences import SequenceWait
 from django_backwave.reasons import Reason
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name
-from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
-from django_backwave.store.reads.queues import MOST, Number
+from django_backwave.store.reads.pauses import MAX_NAMED, all_pause_reasons
+from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
 #: The maximum number of concerns about failed jobs for which the waiting descendants are counted.
-MOST_COUNTED = 10
+MAX_DESCENDANT_COUNTS = 10
 
 #: A job name counts as failing after this many equal errors within an hour ...
-FAILURES = 10
+FAILING_MIN_ERRORS = 10
 
 #: ... if none of its jobs succeeded in the last so many minutes.
-WITHOUT_SUCCESS = 30
+FAILING_WINDOW_MINUTES = 30
 
 
 class Concern(NamedTuple):
@@ -77,7 +77,7 @@ class Concern(NamedTuple):
     moves: bool = False
     blocker: str = ""
     is_echo: bool = False
-    number: Number | None = None
+    number: BoundedCount | None = None
 
     @property
     def problem(self) -> str:
@@ -85,57 +85,59 @@ class Concern(NamedTuple):
         return self.brief or self.text
 
 
-def ask_why(concerns: Iterable[Concern], database: str | None = None) -> str:
+def why_command_hint(concerns: Iterable[Concern], database: str | None = None) -> str:
     """Return a hint to run ``backwave_why`` on an example job of each of the first concerns.
 
     A shell has no job list to link to. Pass ``database`` if the jobs aren't in the command's own database.
     """
     command = f"backwave_why --database {database}" if database else "backwave_why"
-    jobs = dict.fromkeys(str(job) for each in islice(concerns, MOST_NAMED) if (job := each.example()))
+    jobs = dict.fromkeys(str(job) for each in islice(concerns, MAX_NAMED) if (job := each.example()))
     text = _("Ask %(command)s about %(jobs)s.")
     return text % {"command": command, "jobs": ", ".join(jobs)} if jobs else ""
 
 
-def _of(why: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:
+def _concern_from_reason(why: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:
     return Concern(why.text, why.remedy, value, model, **others)
 
 
-def _the(job_id: UUID | None) -> Callable[[], UUID | None]:
+def _fixed_example(job_id: UUID | None) -> Callable[[], UUID | None]:
     return lambda: job_id
 
 
 # Jobs that wait for an operator.
 
 
-def given_up(metrics: Figures) -> Iterator[Concern]:
+def find_dead_letters(metrics: Metrics) -> Iterator[Concern]:
     """Yield the number of dead-lettered and quarantined jobs per queue."""
     remedy = _("Requeue them, or discard them. The admin's overview lists them by job and error.")
     if any(counts.more for counts in metrics.dead.values()):
         text = "There are too many dead-lettered and quarantined jobs to count."
-        yield Concern(text, remedy, example=metrics.last_dead)
+        yield Concern(text, remedy, example=metrics.newest_dead_id)
         return
     for queue in sorted({queue for counts in metrics.dead.values() for queue in counts.by_queue}):
-        count = sum(metrics.dead_in(queue, state).value for state in GIVEN_UP)
-        text = f"Queue {visible(queue)}: jobs dead-lettered or quarantined: {count:,}."
-        yield Concern(text, remedy, count, example=partial(metrics.last_dead, queue), queue=queue)
+        count = sum(metrics.dead_count(queue, state).value for state in GIVEN_UP)
+        text = f"Queue {quote_if_unprintable(queue)}: jobs dead-lettered or quarantined: {count:,}."
+        yield Concern(text, remedy, count, example=partial(metrics.newest_dead_id, queue), queue=queue)
 
 
-def held(metrics: Figures) -> Iterator[Concern]:
+def find_held_by_failed_parent(metrics: Metrics) -> Iterator[Concern]:
     """Yield the number of jobs per queue that wait for a failed parent."""
     queues = sorted(metrics.held_by_failures.by_queue)
     by_cancelled = (
-        stuck_children.held(most=MOST_READ, using=metrics.using, by=[CANCELLED]).by_queue if queues else {}
+        stuck_children.count_held_jobs(most=MAX_ROWS_READ, using=metrics.using, by=[CANCELLED]).by_queue
+        if queues
+        else {}
     )
-    counted = [queue for queue in queues if queue in by_cancelled][:MOST_COUNTED]
+    counted = [queue for queue in queues if queue in by_cancelled][:MAX_DESCENDANT_COUNTS]
     for queue in queues:
-        count = metrics.held_by_failures.of(queue)
+        count = metrics.held_by_failures.for_queue(queue)
         text = ngettext(
             "%(count)s job of the queue %(queue)s waits for a failed job.",
             "%(count)s jobs of the queue %(queue)s wait for a failed job.",
             count.value,
         )
-        text %= {"queue": visible(queue), "count": count}
-        if queue in counted and (further := _behind_held(metrics, queue)).value:
+        text %= {"queue": quote_if_unprintable(queue), "count": count}
+        if queue in counted and (further := _count_held_descendants(metrics, queue)).value:
             text += " " + _("Further jobs that wait behind them: %(count)s.") % {"count": further}
         yield Concern(
             text,
@@ -143,68 +145,74 @@ def held(metrics: Figures) -> Iterator[Concern]:
             math.inf if count.more else count.value,
             "job",
             {"waits": "held", "queue": queue},
-            partial(stuck_children.one_held, queue, using=metrics.using),
+            partial(stuck_children.example_held_job, queue, using=metrics.using),
             queue,
             is_echo=queue not in by_cancelled,
             number=count,
         )
 
 
-def _behind_held(metrics: Figures, queue: str) -> Number:
+def _count_held_descendants(metrics: Metrics, queue: str) -> BoundedCount:
     """Count the descendants of a queue's held jobs. With too many held jobs to read, count none."""
-    held_ids = stuck_children.first_held(queue, most=MOST_READ + 1, using=metrics.using)
-    if len(held_ids) > MOST_READ:
-        return Number(more=True)
+    held_ids = stuck_children.first_held_ids(queue, most=MAX_ROWS_READ + 1, using=metrics.using)
+    if len(held_ids) > MAX_ROWS_READ:
+        return BoundedCount(more=True)
     return stuck_children.count_descendants(
-        set(held_ids), have_failed=False, most=MOST_READ, using=metrics.using
+        set(held_ids), have_failed=False, most=MAX_ROWS_READ, using=metrics.using
     )
 
 
-def stranded(metrics: Figures) -> Iterator[Concern]:
+def find_stranded_children(metrics: Metrics) -> Iterator[Concern]:
     """Report children that have no shut latch, or whose parent is gone."""
-    if ids := metrics.forgotten.stranded:
-        why = reason(
-            "stranded/many" if metrics.forgotten.more else "stranded", count=len(ids), job=str(ids[0])
+    if ids := metrics.forgotten_children.stranded:
+        why = build_reason(
+            "stranded/many" if metrics.forgotten_children.more else "stranded",
+            count=len(ids),
+            job=str(ids[0]),
         )
-        yield _of(why, math.inf, "job", query={"state": "waiting"}, example=_the(ids[0]))
+        yield _concern_from_reason(
+            why, math.inf, "job", query={"state": "waiting"}, example=_fixed_example(ids[0])
+        )
 
 
-def untold(metrics: Figures) -> Iterator[Concern]:
+def find_unnotified_children(metrics: Metrics) -> Iterator[Concern]:
     """Report the child that has waited longest for a worker to process the end of its parent."""
-    if waits := metrics.forgotten.untold:
+    if waits := metrics.forgotten_children.unnotified:
         seconds, job_id = max((seconds, job_id) for job_id, seconds in waits.items())
-        why = reason("untold", job=str(job_id), seconds=seconds)
-        yield _of(why, seconds, "job", query={"state": "waiting"}, example=_the(job_id))
+        why = build_reason("untold", job=str(job_id), seconds=seconds)
+        yield _concern_from_reason(
+            why, seconds, "job", query={"state": "waiting"}, example=_fixed_example(job_id)
+        )
 
 
-def behind_key(metrics: Figures) -> Iterator[Concern]:
+def find_key_waits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest wait of a replacement for an older job of its key, per queue and name."""
     for concern in _longest_waits(metrics, [(wait, wait.older_id) for wait in metrics.key_waits]):
         paused = metrics.paused
         yield concern._replace(excused=concern.queue in paused.queues or concern.subject in paused.names)
 
 
-def behind_sequence(metrics: Figures) -> Iterator[Concern]:
+def find_sequence_waits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest wait for an earlier job of a sequence, per queue and name."""
     unexcused = (wait for wait in metrics.sequence_waits if not wait.is_excused(metrics.at, metrics.paused))
     return _longest_waits(metrics, [(wait, wait.head.job_id) for wait in unexcused])
 
 
 def _longest_waits(
-    metrics: Figures, waits: Iterable[tuple[KeyWait | SequenceWait, UUID]]
+    metrics: Metrics, waits: Iterable[tuple[KeyWait | SequenceWait, UUID]]
 ) -> Iterator[Concern]:
     """Return the longest wait per queue and name. ``waits`` pairs each wait with the blocking job's id."""
     longest: dict[tuple[str, str, bool], Concern] = {}
     for wait, blocker in sorted(waits, key=lambda pair: -pair[0].age):
         # A longer wait behind a job that makes progress must not hide a wait behind one that hangs.
-        moves = metrics.movement.of_older_job(blocker, wait.queue, wait.age)
+        moves = metrics.movement.is_blocker_moving(blocker, wait.queue, wait.age)
         if (wait.queue, wait.name, moves) not in longest:
-            longest[wait.queue, wait.name, moves] = _of(
+            longest[wait.queue, wait.name, moves] = _concern_from_reason(
                 wait.reason(),
                 wait.age,
                 "job",
                 query={"state": "waiting", "queue": wait.queue, "job": wait.name},
-                example=_the(wait.job_id),
+                example=_fixed_example(wait.job_id),
                 queue=wait.queue,
                 subject=wait.name,
                 moves=moves,
@@ -213,21 +221,32 @@ def _longest_waits(
     return iter(longest.values())
 
 
-def failing(metrics: Figures) -> Iterator[Concern]:
+def find_failing_jobs(metrics: Metrics) -> Iterator[Concern]:
     """Yield the job names that have failed repeatedly for a while. Retries that succeed aren't reported."""
-    many = [item for item in metrics.failures.items() if item[1][0] >= FAILURES]
-    lately = tally.by_name(metrics.last(WITHOUT_SUCCESS, Span.MINUTE), using=metrics.using) if many else {}
+    many = [item for item in metrics.failures.items() if item[1][0] >= FAILING_MIN_ERRORS]
+    lately = (
+        tally.stats_by_name(metrics.recent_range(FAILING_WINDOW_MINUTES, Span.MINUTE), using=metrics.using)
+        if many
+        else {}
+    )
     for (name, error), (count, tries) in sorted(many, key=lambda item: -item[1][0]):
         if not lately[name].work.done and 0 < lately[name].errors[error] < count:
             text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
-            text %= {"count": f"{count:,}", "tries": f"{tries:,}", "name": visible(name), "error": error}
-            example = partial(_failed_job, metrics, name, error)
+            text %= {
+                "count": f"{count:,}",
+                "tries": f"{tries:,}",
+                "name": quote_if_unprintable(name),
+                "error": error,
+            }
+            example = partial(_example_failed_job, metrics, name, error)
             found = Concern(text, "", count, "job", {"job": name}, example, subject=(name, error))
-            yield found._replace(number=Number(value=count))
+            yield found._replace(number=BoundedCount(value=count))
 
 
-def _failed_job(metrics: Figures, name: str, error: str) -> UUID | None:
-    queues = tally.queues_of((name, error), metrics.last(60, Span.MINUTE), using=metrics.using)
+def _example_failed_job(metrics: Metrics, name: str, error: str) -> UUID | None:
+    queues = tally.queues_with_failures(
+        (name, error), metrics.recent_range(60, Span.MINUTE), using=metrics.using
+    )
     if not queues or not is_class_name(error):
         return None
     last = metrics.first_jobs(queues[0], most=100, backwards=True)  # retries are due later than the rest
@@ -239,30 +258,30 @@ def _failed_job(metrics: Figures, name: str, error: str) -> UUID | None:
 # Jobs that wait for a worker.
 
 
-def late(metrics: Figures) -> Iterator[Concern]:
+def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
     """Yield the wait of each queue's oldest due job, and of an even older job that is paused."""
-    for queue, age in sorted(metrics.ages.items(), key=lambda item: -item[1]):
+    for queue, age in sorted(metrics.due_ages.items(), key=lambda item: -item[1]):
         in_lane = [each.job_id for each in metrics.lane_waits if (each.queue, each.age) == (queue, age)]
-        put_off = [each.job_id for each in metrics.put_off if (each.queue, each.age) == (queue, age)]
+        put_off = [each.job_id for each in metrics.postponed_jobs if (each.queue, each.age) == (queue, age)]
         known = in_lane or put_off
-        found = _late(metrics, queue, age)._replace(
+        found = _late_job_concern(metrics, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
-            example=_the(known[0]) if known else partial(_waiting_job, metrics, queue),
-            moves=metrics.movement.of_queue(queue, age) and not _cannot_start(metrics, put_off),
+            example=_fixed_example(known[0]) if known else partial(_example_waiting_job, metrics, queue),
+            moves=metrics.movement.is_queue_moving(queue, age) and not _has_hand_back_cause(metrics, put_off),
         )
         serving = [] if found.moves else [each for each in metrics.workers if each.serves(queue)]
         stalled = metrics.movement.stalled if serving else set()
         if serving and (
-            busy := wait_verdicts.slots_busy(serving, metrics.holders, metrics.at, stalled=stalled)
+            busy := wait_verdicts.busy_slots_reason(serving, metrics.lease_rows, metrics.at, stalled=stalled)
         ):
             found = found._replace(text=f"{found.text} {busy.text}", blocker=busy.values.get("job", ""))
         yield found
-    for queue, age in metrics.ages_with_paused.items():
-        if age > metrics.ages.get(queue, -1):
-            yield _late(metrics, queue, age)._replace(excused=True)
+    for queue, age in metrics.due_ages_with_paused.items():
+        if age > metrics.due_ages.get(queue, -1):
+            yield _late_job_concern(metrics, queue, age)._replace(excused=True)
 
 
-def _cannot_start(metrics: Figures, handed_back: list[UUID]) -> bool:
+def _has_hand_back_cause(metrics: Metrics, handed_back: list[UUID]) -> bool:
     """Whether a worker recorded a cause when it handed back one of these jobs.
 
     Workers record no cause when they hand back a prefetched job, or during a deploy.
@@ -270,83 +289,91 @@ def _cannot_start(metrics: Figures, handed_back: list[UUID]) -> bool:
     return Job.objects.using(metrics.using).filter(pk__in=handed_back).exclude(cause="").exists()
 
 
-def _late(metrics: Figures, queue: str, age: float) -> Concern:
-    brief = f"Queue {visible(queue)}: a job has been due for {age:.0f} s."
-    why = reason("late", queue=queue, seconds=age)
-    return _of(why if has_row_locks(metrics.using) else for_sqlite(why), age, "job", queue=queue, brief=brief)
+def _late_job_concern(metrics: Metrics, queue: str, age: float) -> Concern:
+    brief = f"Queue {quote_if_unprintable(queue)}: a job has been due for {age:.0f} s."
+    why = build_reason("late", queue=queue, seconds=age)
+    return _concern_from_reason(
+        why if has_row_locks(metrics.using) else with_sqlite_caveat(why), age, "job", queue=queue, brief=brief
+    )
 
 
-def many_due(metrics: Figures) -> Iterator[Concern]:
+def find_large_backlogs(metrics: Metrics) -> Iterator[Concern]:
     """Yield the number of due jobs per queue."""
-    for queue in sorted(metrics.heads):
+    for queue in sorted(metrics.queue_heads):
         due = metrics.backlog(queue).due
-        yield Concern(f"Queue {visible(queue)}: jobs due: {due}.", "", due.value, queue=queue)
+        yield Concern(f"Queue {quote_if_unprintable(queue)}: jobs due: {due}.", "", due.value, queue=queue)
 
 
-def _waiting_job(metrics: Figures, queue: str | None, name: str | None = None) -> UUID | None:
+def _example_waiting_job(metrics: Metrics, queue: str | None, name: str | None = None) -> UUID | None:
     """Find a waiting job by queue or name. Without a name, find the oldest job whose name isn't paused."""
     queue = queue or next((where for where, each in sorted(metrics.waiting_names) if each == name), "")
-    most = MOST_READ if name or metrics.paused.names else 1
-    limited = metrics.limited.filter(queue=queue).values_list("id", "name", named=True)[:most]
+    most = MAX_ROWS_READ if name or metrics.paused.names else 1
+    limited = metrics.limited_jobs.filter(queue=queue).values_list("id", "name", named=True)[:most]
     jobs = chain(metrics.first_jobs(queue, most=most), limited)
     return next(
         (job.id for job in jobs if (job.name == name if name else job.name not in metrics.paused.names)), None
     )
 
 
-def write_lock(metrics: Figures) -> Iterator[Concern]:
+def find_sqlite_write_lock(metrics: Metrics) -> Iterator[Concern]:
     """Report that SQLite's write lock blocks the workers.
 
     Nothing is reported while a worker is alive, because then an atomic job probably holds the lock.
     """
-    if not metrics.workers and (metrics.is_main or metrics.heads) and metrics.is_locked:
-        why = reason("database-locked", seconds=locks.BRIEF)
+    if not metrics.workers and (metrics.is_main or metrics.queue_heads) and metrics.is_locked:
+        why = build_reason("database-locked", seconds=locks.MIN_LOCK_SECONDS)
         yield Concern(f"{why.text} {why.remedy}", "")  # the status and the health check show no remedies
 
 
-def no_worker(metrics: Figures) -> Iterator[Concern]:
+def find_missing_worker(metrics: Metrics) -> Iterator[Concern]:
     """Report that the jobs' database has no live worker."""
     if metrics.is_main and not metrics.workers:
-        yield _of(reason("no-worker"), math.inf, "worker")
+        yield _concern_from_reason(build_reason("no-worker"), math.inf, "worker")
 
 
-def unserved_queues(metrics: Figures) -> Iterator[Concern]:
+def find_unserved_queues(metrics: Metrics) -> Iterator[Concern]:
     """Yield the queues that have ready or running jobs, but no worker."""
-    for queue in metrics.without_workers({*metrics.heads, *metrics.running} - metrics.limited_queues):
-        yield _unserved(metrics, queue, metrics.ages.get(queue))
+    for queue in metrics.queues_without_workers(
+        {*metrics.queue_heads, *metrics.running} - metrics.limited_queues
+    ):
+        yield _unserved_queue_concern(metrics, queue, metrics.due_ages.get(queue))
 
 
-def unserved_lanes(metrics: Figures) -> Iterator[Concern]:
+def find_unserved_lanes(metrics: Metrics) -> Iterator[Concern]:
     """Yield the queues that have jobs waiting under a limit, but no worker."""
-    for queue in metrics.without_workers(metrics.limited_queues):
+    for queue in metrics.queues_without_workers(metrics.limited_queues):
         ages = [each.age for each in metrics.lane_waits if each.queue == queue]
-        yield _unserved(
-            metrics, queue, max([*ages, metrics.ages.get(queue, 0.0)]) if ages else metrics.ages.get(queue)
+        yield _unserved_queue_concern(
+            metrics,
+            queue,
+            max([*ages, metrics.due_ages.get(queue, 0.0)]) if ages else metrics.due_ages.get(queue),
         )
 
 
-def _unserved(metrics: Figures, queue: str, age: float | None) -> Concern:
-    why, example = reason("queue-unserved", queue=queue), partial(_waiting_job, metrics, queue)
-    if queue in metrics.buried:  # runnable jobs may be hidden behind the paused ones
+def _unserved_queue_concern(metrics: Metrics, queue: str, age: float | None) -> Concern:
+    why, example = build_reason("queue-unserved", queue=queue), partial(_example_waiting_job, metrics, queue)
+    if queue in metrics.queues_filled_with_paused:  # runnable jobs may be hidden behind the paused ones
         age = math.inf
-    return _of(why, age or 0.0, "worker", example=example, queue=queue, excused=age is None)
+    return _concern_from_reason(why, age or 0.0, "worker", example=example, queue=queue, excused=age is None)
 
 
-def unserved_names(metrics: Figures) -> Iterator[Concern]:
+def find_unserved_names(metrics: Metrics) -> Iterator[Concern]:
     """Yield the names of waiting jobs that no worker of their queue knows."""
     for queue, name in sorted(metrics.waiting_names):
-        why = wait_verdicts.unserved(metrics.workers, queue, name)
+        why = wait_verdicts.unserved_reason(metrics.workers, queue, name)
         excused = queue in metrics.paused.queues or name in metrics.paused.names
         if why and why.code == "queue-unserved":  # another rule reports the queue; this only adds detail
             is_known = any(name in each.names for each in metrics.workers)
-            why = None if is_known else reason("name-unknown", name=name)
+            why = None if is_known else build_reason("name-unknown", name=name)
             excused = True
         if why:
-            example = partial(_waiting_job, metrics, queue, name)
-            yield _of(why, math.inf, "worker", example=example, queue=queue, subject=name, excused=excused)
+            example = partial(_example_waiting_job, metrics, queue, name)
+            yield _concern_from_reason(
+                why, math.inf, "worker", example=example, queue=queue, subject=name, excused=excused
+            )
 
 
-def unroutable(metrics: Figures) -> Iterator[Concern]:
+def find_unroutable_jobs(metrics: Metrics) -> Iterator[Concern]:
     """Yield for how long a job has been unroutable, per queue and name.
 
     Each hand-back postpones the job, so the rule for late jobs would miss it.
@@ -354,125 +381,153 @@ def unroutable(metrics: Figures) -> Iterator[Concern]:
     for queue, name, age, job_id, is_unroutable in metrics.handed_back:
         if not is_unroutable:
             continue
-        yield _of(
-            reason("unroutable", queue=queue, name=name, job=str(job_id), seconds=age),
+        yield _concern_from_reason(
+            build_reason("unroutable", queue=queue, name=name, job=str(job_id), seconds=age),
             age,
             "job",
             query={"job": name, "queue": queue},
-            example=_the(job_id),
+            example=_fixed_example(job_id),
             queue=queue,
             subject=name,
             excused=queue in metrics.paused.queues or name in metrics.paused.names,
         )
 
 
-def lapsed(metrics: Figures) -> Iterator[Concern]:
+def find_expired_leases(metrics: Metrics) -> Iterator[Concern]:
     """Report the oldest expired lease that no worker has swept."""
     for job_id, end in metrics.leases.values_list("pk", "lease_expires_at")[:1]:
         if end is not None and (seconds := seconds_between(end, metrics.at)) > 0:
-            yield _of(
-                reason("lapsed", job=str(job_id), seconds=seconds), seconds, "lease", example=_the(job_id)
+            yield _concern_from_reason(
+                build_reason("lapsed", job=str(job_id), seconds=seconds),
+                seconds,
+                "lease",
+                example=_fixed_example(job_id),
             )
 
 
-def silent(metrics: Figures) -> Iterator[Concern]:
+def find_silent_workers(metrics: Metrics) -> Iterator[Concern]:
     """Yield the workers that hold leases and haven't been seen recently."""
-    for worker in metrics.silent:
+    for worker in metrics.silent_workers:
         count, seconds = metrics.count_leases(worker), seconds_between(worker.seen_at, metrics.at)
         leases = metrics.leases.filter(worker=worker.name).values_list("pk", flat=True)
-        why = reason("silent", worker=worker.name, count=count, seconds=seconds)
-        yield _of(
+        why = build_reason("silent", worker=worker.name, count=count, seconds=seconds)
+        yield _concern_from_reason(
             why, seconds, "lease", query={"worker": worker.name}, example=leases.first, subject=worker.name
         )
 
 
-def no_progress(metrics: Figures) -> Iterator[Concern]:
+def find_jobs_without_progress(metrics: Metrics) -> Iterator[Concern]:
     """Yield the job without a timeout that has run longest without progress, per queue and name."""
     longest: dict[tuple[str, str], Concern] = {}
-    for job, why in wait_verdicts.no_progress(metrics.leases, metrics.at):
-        found = _of(why, why.values["seconds"], "lease", example=_the(job.pk), blocker=str(job.pk))
+    for job, why in wait_verdicts.no_progress_reasons(metrics.leases, metrics.at):
+        found = _concern_from_reason(
+            why, why.values["seconds"], "lease", example=_fixed_example(job.pk), blocker=str(job.pk)
+        )
         if found.value >= longest.get(key := (job.queue, job.name), found).value:
             longest[key] = found._replace(queue=job.queue, subject=job.name)
     return iter(longest.values())
 
 
-def kept_slots(metrics: Figures) -> Iterator[Concern]:
+def find_overrunning_handlers(metrics: Metrics) -> Iterator[Concern]:
     """Yield the handlers that are still running long after their attempts have ended."""
-    for why in wait_verdicts.unleased(metrics.workers):
-        yield _of(why, why.values["seconds"], "worker", subject=why.values["name"])
+    for why in wait_verdicts.overrunning_handler_reasons(metrics.workers):
+        yield _concern_from_reason(why, why.values["seconds"], "worker", subject=why.values["name"])
 
 
 # Limits and pauses.
 
 
-def behind_limit(metrics: Figures) -> Iterator[Concern]:
+def find_full_limit_waits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the longest waits for a place under a full limit."""
     for each in metrics.lane_waits:
-        if each.cause is Cause.FULL:
-            yield _in_lane(each.behind(), each.age, each)._replace(moves=not each.stands_still)
+        if each.cause is WaitCause.FULL:
+            yield _lane_concern(each.full_limit_reason(), each.age, each)._replace(
+                moves=not each.stands_still
+            )
 
 
-def stopped_limits(metrics: Figures) -> Iterator[Concern]:
+def find_stopped_limits(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long jobs have waited under a stopped limit, and how much longer a limit stays closed."""
     for wait in metrics.lane_waits:
-        if wait.cause is Cause.STOPPED:
-            yield _in_lane(reason("limit-stopped", limit=wait.gate), wait.age, wait)
-        elif wait.cause is Cause.CLOSED and wait.closed_until:
+        if wait.cause is WaitCause.STOPPED:
+            yield _lane_concern(build_reason("limit-stopped", limit=wait.gate), wait.age, wait)
+        elif wait.cause is WaitCause.CLOSED and wait.closed_until:
             seconds = seconds_between(metrics.at, wait.closed_until)
-            yield _in_lane(reason("limit-closed", until=wait.closed_until, limit=wait.gate), seconds, wait)
+            yield _lane_concern(
+                build_reason("limit-closed", until=wait.closed_until, limit=wait.gate), seconds, wait
+            )
 
 
-def undeclared_limits(metrics: Figures) -> Iterator[Concern]:
+def find_undeclared_limits(metrics: Metrics) -> Iterator[Concern]:
     """Yield the limits that have waiting jobs, but that no worker has declared."""
-    waits = [each for each in metrics.lane_waits if each.cause is Cause.WORKERS]
-    rows = limits.rules(using=metrics.using).filter(pk__in=[each.limit for each in waits])
+    waits = [each for each in metrics.lane_waits if each.cause is WaitCause.WORKERS]
+    rows = limits.limit_rows(using=metrics.using).filter(pk__in=[each.limit for each in waits])
     declared = set(rows.values_list("pk", flat=True))
     for wait in waits:
-        if wait.limit not in declared and not metrics.without_workers([wait.queue]):
-            yield _in_lane(reason("limit-unknown", limit=wait.limit), wait.age, wait)
+        if wait.limit not in declared and not metrics.queues_without_workers([wait.queue]):
+            yield _lane_concern(build_reason("limit-unknown", limit=wait.limit), wait.age, wait)
 
 
-def _in_lane(why: Reason, value: float, wait: Wait) -> Concern:
-    return _of(
-        why, value, "limit", example=_the(wait.job_id), queue=wait.queue, subject=wait.limit, gate=wait.gate
+def _lane_concern(why: Reason, value: float, wait: LaneWait) -> Concern:
+    return _concern_from_reason(
+        why,
+        value,
+        "limit",
+        example=_fixed_example(wait.job_id),
+        queue=wait.queue,
+        subject=wait.limit,
+        gate=wait.gate,
     )
 
 
-def paused(metrics: Figures) -> Iterator[Concern]:
+def find_pauses(metrics: Metrics) -> Iterator[Concern]:
     """Yield the age of each pause, and the queues in which the bounded read found only paused jobs."""
-    for pause in all_paused(using=metrics.using, now=metrics.at) if any(metrics.paused) else ():
+    for pause in all_pause_reasons(using=metrics.using, now=metrics.at) if any(metrics.paused) else ():
         queue, name = pause.values.get("queue"), pause.values.get("name")
-        example = partial(_waiting_job, metrics, queue, name)
-        yield _of(pause, pause.values["seconds"], "pause", example=example, queue=queue, subject=name)
-    for queue in metrics.buried:
+        example = partial(_example_waiting_job, metrics, queue, name)
+        yield _concern_from_reason(
+            pause, pause.values["seconds"], "pause", example=example, queue=queue, subject=name
+        )
+    for queue in metrics.queues_filled_with_paused:
         first = (job.id for job in metrics.first_jobs(queue, most=1))
-        why = reason("buried", queue=queue, count=f"{MOST:,}")
-        yield _of(why, math.inf, "pause", example=partial(min, first, default=None))
+        why = build_reason("buried", queue=queue, count=f"{MAX_COUNT:,}")
+        yield _concern_from_reason(why, math.inf, "pause", example=partial(min, first, default=None))
 
 
 # RabbitMQ and the outbox.
 
 
-def unsent(metrics: Figures) -> Iterator[Concern]:
+def find_unsent_messages(metrics: Metrics) -> Iterator[Concern]:
     """Report the oldest unsent message. A failed send postpones it, so its queue never looks late."""
     if oldest := metrics.unsent:
         brief = f"A message has been unsent for {oldest.age:.0f} s."
-        yield _put_off(metrics, "unsent", MESSAGES, oldest.age, oldest.job_id)._replace(brief=brief)
+        yield _postponed_job_concern(metrics, "unsent", MESSAGES, oldest.age, oldest.job_id)._replace(
+            brief=brief
+        )
 
 
-def undelivered(metrics: Figures) -> Iterator[Concern]:
+def find_undelivered_jobs(metrics: Metrics) -> Iterator[Concern]:
     """Report the oldest job in the outbox. It is postponed while the jobs' database is unreachable."""
     if oldest := metrics.undelivered:
-        yield _put_off(metrics, "undelivered", OUTBOX, oldest.age, oldest.job_id)
+        yield _postponed_job_concern(metrics, "undelivered", OUTBOX, oldest.age, oldest.job_id)
 
 
-def _put_off(metrics: Figures, wording: str, queue: str, age: float, job_id: UUID | None) -> Concern:
+def _postponed_job_concern(
+    metrics: Metrics, wording: str, queue: str, age: float, job_id: UUID | None
+) -> Concern:
     query = {"state": "ready", "queue": queue}
-    found = _of(reason(wording, seconds=age), age, "job", query=query, example=_the(job_id), queue=queue)
-    return found._replace(moves=metrics.movement.of_queue(queue, age, only_successes=True))
+    found = _concern_from_reason(
+        build_reason(wording, seconds=age),
+        age,
+        "job",
+        query=query,
+        example=_fixed_example(job_id),
+        queue=queue,
+    )
+    return found._replace(moves=metrics.movement.is_queue_moving(queue, age, only_successes=True))
 
 
-def consumers_of(metrics: Figures) -> dict[str, int]:
+def count_consumers_by_queue(metrics: Metrics) -> dict[str, int]:
     """Count the live consumers of each broker queue whose handler writes to this database."""
     if conf.value("RABBITMQ") is None:
         return {}
@@ -481,86 +536,92 @@ def consumers_of(metrics: Figures) -> dict[str, int]:
     return {queue: sum(queue in each.broker_queues for each in metrics.consumers) for queue in queues}
 
 
-def no_consumer(metrics: Figures) -> Iterator[Concern]:
+def find_missing_consumers(metrics: Metrics) -> Iterator[Concern]:
     """Yield the broker queues to which no live consumer is subscribed."""
-    for queue, count in consumers_of(metrics).items():
+    for queue, count in count_consumers_by_queue(metrics).items():
         if not count:
             name = str.__str__(queue)  # a (str, Enum) member would show as "Queue.PAYMENTS"
-            yield _of(reason("no-consumer", queue=name), subject=queue)
+            yield _concern_from_reason(build_reason("no-consumer", queue=name), subject=queue)
 
 
-def stuck_consumers(metrics: Figures) -> Iterator[Concern]:
+def find_stuck_consumers(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long each consumer's handler has been running, and the messages that it leaves unacked."""
     for each in metrics.consumers:
         if each.busy_since is not None:
             seconds = seconds_between(each.busy_since, each.seen_at)
-            yield _of(
-                reason("consumer-busy", consumer=each.name, seconds=seconds), seconds, subject=each.name
+            yield _concern_from_reason(
+                build_reason("consumer-busy", consumer=each.name, seconds=seconds), seconds, subject=each.name
             )
         if each.unacked:
-            yield _of(reason("consumer-unacked", consumer=each.name, count=each.unacked), subject=each.name)
+            yield _concern_from_reason(
+                build_reason("consumer-unacked", consumer=each.name, count=each.unacked), subject=each.name
+            )
 
 
 # Schedules.
 
 
-def schedules_of(metrics: Figures) -> list[Status]:
+def monitored_schedules(metrics: Metrics) -> list[Status]:
     """Return the schedules that the rules examine. Only the jobs' database has any."""
     return metrics.schedules(lambda: declared_rules(metrics.using)) if metrics.is_main else []
 
 
-def failing_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_failing_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long each failing schedule has been unable to enqueue its job."""
-    for each in schedules_of(metrics):
+    for each in monitored_schedules(metrics):
         if each.condition is Condition.FAILING:
-            yield _schedule(each, each.lateness(), each.late_by)
+            yield _schedule_concern(each, each.late_reason(), each.late_by)
 
 
-def late_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_late_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long each schedule's occurrence has waited for a worker."""
-    for each in schedules_of(metrics):
+    for each in monitored_schedules(metrics):
         if each.late_by > 0 and each.condition is not Condition.FAILING:
-            yield _schedule(each, each.lateness(), each.late_by)
+            yield _schedule_concern(each, each.late_reason(), each.late_by)
 
 
-def blocked_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_blocked_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long an unfinished job has made each schedule skip its occurrences."""
-    for each in schedules_of(metrics):
+    for each in monitored_schedules(metrics):
         if each.blocked_for and (job := each.last_job):
             excused = job.queue in metrics.paused.queues or job.name in metrics.paused.names
-            yield _schedule(each, each.blockage(), each.blocked_for)._replace(
-                example=_the(job.pk),
+            yield _schedule_concern(each, each.blocked_reason(), each.blocked_for)._replace(
+                example=_fixed_example(job.pk),
                 excused=excused,
                 queue=job.queue,
                 blocker=str(job.pk),
                 # If the job is only waiting, the rules for its queue decide whether it is stuck.
-                moves=job.state != RUNNING or metrics.movement.of_job(job.pk, job.queue),
+                moves=job.state != RUNNING or metrics.movement.is_job_moving(job.pk, job.queue),
             )
 
 
-def unserved_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_unserved_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield the schedules that no live worker can enqueue.
 
     A schedule that workers served until recently gets a grace period, because a deploy may be under way.
     """
-    for each in schedules_of(metrics):
+    for each in monitored_schedules(metrics):
         if each.is_active and not each.served:
             is_certain = each.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB)
-            yield _schedule(each, each.unserved(), math.inf if is_certain else each.late_by)
+            yield _schedule_concern(each, each.unserved_reason(), math.inf if is_certain else each.late_by)
 
 
-def paused_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_paused_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long each paused schedule has been paused."""
-    for each in schedules_of(metrics):
+    for each in monitored_schedules(metrics):
         if each.condition is Condition.PAUSED:
-            why = each.pause()
-            yield _schedule(each, why, why.values["seconds"])
+            why = each.paused_reason()
+            yield _schedule_concern(each, why, why.values["seconds"])
 
 
-def disputed_schedules(metrics: Figures) -> Iterator[Concern]:
+def find_disputed_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield the schedules for which live workers declare different times."""
-    return (_schedule(each, each.dispute(), math.inf) for each in schedules_of(metrics) if each.other_times)
+    return (
+        _schedule_concern(each, each.disputed_reason(), math.inf)
+        for each in monitored_schedules(metrics)
+        if each.conflicting_rules
+    )
 
 
-def _schedule(status: Status, why: Reason, value: float) -> Concern:
-    return _of(why, value, "schedule", query={"q": status.row.name}, subject=status.row.id)
+def _schedule_concern(status: Status, why: Reason, value: float) -> Concern:
+    return _concern_from_reason(why, value, "schedule", query={"q": status.row.name}, subject=status.row.id)

@@ -8,30 +8,30 @@ from collections.abc import Callable, Iterator
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads.backlog import Counts
-from django_backwave.monitoring.reads.metrics import TIME_LIMIT, Bounds, Figures
+from django_backwave.monitoring.reads.backlog import QueueCounts
+from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, Metrics, ReadBounds
 from django_backwave.store.database import clock
-from django_backwave.store.database.aliases import watched
-from django_backwave.store.reads.queues import MOST
+from django_backwave.store.database.aliases import aliases_with_jobs
+from django_backwave.store.reads.queues import MAX_COUNT
 
 #: Seconds for which results are cached.
-BRIEFLY = 5.0
+CACHE_SECONDS = 5.0
 
-#: Counting more than ``MANY_DEAD`` dead letters is slow, so such a count is cached for longer.
-LONG = 60.0
-MANY_DEAD = 1_000
+#: Counting more than ``SLOW_DEAD_COUNT`` dead letters is slow, so such a count is cached for longer.
+DEAD_COUNT_CACHE_SECONDS = 60.0
+SLOW_DEAD_COUNT = 1_000
 
 #: The rules that a health check can use. The rule for dead letters has a cache of its own.
-_ASKED = [
+_HEALTH_RULES = [
     name
     for name, rule in rules.RULES.items()
     if rule.threshold not in ("notice", "max_due") and name != "given-up"
 ]
 
-type Dead = dict[JobState, Counts]
+type DeadCounts = dict[JobState, QueueCounts]
 
 
-class Kept[T]:
+class PerDatabaseCache[T]:
     """Caches a function's result per database. One thread refreshes it, and the others wait briefly."""
 
     def __init__(self, seconds: Callable[[T | None], float], read: Callable[[str], T | None]) -> None:
@@ -42,7 +42,7 @@ class Kept[T]:
     def __call__(self, using: str) -> T | None:
         """Return the value, or None if it could not be read in time."""
         lock = self._locks.setdefault(using, threading.Lock())
-        if not lock.acquire(timeout=TIME_LIMIT):
+        if not lock.acquire(timeout=STATEMENT_TIMEOUT_SECONDS):
             return None
         try:
             at, value = self.found.get(using, (-math.inf, None))
@@ -54,49 +54,51 @@ class Kept[T]:
             lock.release()
 
 
-def _read_facts(using: str) -> list[Concern] | None:
-    metrics = Figures(using)
-    found = metrics.read(lambda: list(rules.found(metrics, _ASKED)))
-    return [] if metrics.absent else found
+def _read_concerns(using: str) -> list[Concern] | None:
+    metrics = Metrics(using)
+    found = metrics.read(lambda: list(rules.find_concerns(metrics, _HEALTH_RULES)))
+    return [] if metrics.lacks_tables else found
 
 
-def _read_dead(using: str) -> Dead | None:
-    metrics = Figures(using, Bounds(dead=MOST))
+def _read_dead_counts(using: str) -> DeadCounts | None:
+    metrics = Metrics(using, ReadBounds(dead=MAX_COUNT))
     found = metrics.read(lambda: metrics.dead)
     return (
-        {state: Counts(Counter(), more=not metrics.absent) for state in GIVEN_UP} if found is None else found
+        {state: QueueCounts(Counter(), more=not metrics.lacks_tables) for state in GIVEN_UP}
+        if found is None
+        else found
     )
 
 
-def _dead_kept_for(dead: Dead | None) -> float:
-    is_many = any(each.more or each.by_queue.total() > MANY_DEAD for each in (dead or {}).values())
-    return LONG if is_many else BRIEFLY
+def _dead_count_cache_seconds(dead: DeadCounts | None) -> float:
+    is_many = any(each.more or each.by_queue.total() > SLOW_DEAD_COUNT for each in (dead or {}).values())
+    return DEAD_COUNT_CACHE_SECONDS if is_many else CACHE_SECONDS
 
 
-facts = Kept(lambda _: BRIEFLY, _read_facts)
-dead_jobs = Kept(_dead_kept_for, _read_dead)
+concern_cache = PerDatabaseCache(lambda _: CACHE_SECONDS, _read_concerns)
+dead_count_cache = PerDatabaseCache(_dead_count_cache_seconds, _read_dead_counts)
 
 
-def with_kept_dead(using: str) -> Figures:
+def metrics_with_cached_dead_counts(using: str) -> Metrics:
     """Return metrics that take their counts of dead letters from this process's cache."""
-    metrics = Figures(using)
-    metrics.dead = dead_jobs(using) or {state: Counts(Counter(), more=True) for state in GIVEN_UP}
+    metrics = Metrics(using)
+    metrics.dead = dead_count_cache(using) or {state: QueueCounts(Counter(), more=True) for state in GIVEN_UP}
     return metrics
 
 
-def problems(thresholds: rules.Thresholds) -> list[str]:
+def find_problems(thresholds: rules.Thresholds) -> list[str]:
     """Return a sentence per problem. Having no live worker is always a problem, whatever the thresholds."""
-    main, *others = watched()
-    thresholds = {**thresholds, "no_worker": rules.ANY}
-    elsewhere = (f"{using}: {text}" for using in others for text in _problems(using, thresholds))
-    return list(dict.fromkeys([*_problems(main, thresholds), *elsewhere]))
+    main, *others = aliases_with_jobs()
+    thresholds = {**thresholds, "no_worker": rules.ALWAYS_EXCEEDED}
+    elsewhere = (f"{using}: {text}" for using in others for text in _database_problems(using, thresholds))
+    return list(dict.fromkeys([*_database_problems(main, thresholds), *elsewhere]))
 
 
-def _problems(using: str, thresholds: rules.Thresholds) -> Iterator[str]:
-    found = facts(using)
+def _database_problems(using: str, thresholds: rules.Thresholds) -> Iterator[str]:
+    found = concern_cache(using)
     if found is None:
         yield "The database does not answer."
         return
     if "max_dead" in thresholds:
-        found = [*rules.found(with_kept_dead(using), ["given-up"]), *found]
-    yield from (each.problem for each in rules.beyond(found, thresholds))
+        found = [*rules.find_concerns(metrics_with_cached_dead_counts(using), ["given-up"]), *found]
+    yield from (each.problem for each in rules.exceeding_thresholds(found, thresholds))

@@ -9,17 +9,17 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave import conf
-from django_backwave.base.why_messages import visible
+from django_backwave.base.why_messages import quote_if_unprintable
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import MOST_COUNTED, Concern
+from django_backwave.monitoring.findings import MAX_DESCENDANT_COUNTS, Concern
 from django_backwave.monitoring.reads import stuck_children
-from django_backwave.monitoring.reads.metrics import MOST_READ, Figures
+from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
 from django_backwave.store.reads.failures import is_class_name
-from django_backwave.store.reads.queues import Number
+from django_backwave.store.reads.queues import BoundedCount
 
 #: The label of each badge, the most severe first.
-WORDS = {
+BADGE_LABELS = {
     "locked": gettext_lazy("locked"),
     "given-up": gettext_lazy("dead letters"),
     "held": gettext_lazy("held"),
@@ -33,23 +33,23 @@ WORDS = {
     "paused": gettext_lazy("paused"),
 }
 
-_UNSERVED = ("unserved", "unserved-lane", "undeclared-limit")
-_BEHIND_A_JOB = ("behind-key", "behind-sequence")
+_UNSERVED_RULES = ("unserved", "unserved-lane", "undeclared-limit")
+_BEHIND_A_JOB_RULES = ("behind-key", "behind-sequence")
 
 #: Maps a rule to the rules that explain its cause better. A concern is omitted if one of those rules has a
 #: concern about the same queue, schedule or running job.
-_BETTER = {
-    "late": (*_UNSERVED, "unsent", "undelivered"),
-    "unsent": _UNSERVED,
-    "undelivered": _UNSERVED,
-    "behind-key": (*_UNSERVED, "late"),
-    "behind-sequence": (*_UNSERVED, "late", "behind-limit"),
-    "no-progress": ("late", "behind-limit", *_BEHIND_A_JOB, "schedule-blocked"),
+_ROOT_CAUSE_RULES = {
+    "late": (*_UNSERVED_RULES, "unsent", "undelivered"),
+    "unsent": _UNSERVED_RULES,
+    "undelivered": _UNSERVED_RULES,
+    "behind-key": (*_UNSERVED_RULES, "late"),
+    "behind-sequence": (*_UNSERVED_RULES, "late", "behind-limit"),
+    "no-progress": ("late", "behind-limit", *_BEHIND_A_JOB_RULES, "schedule-blocked"),
     "schedule-blocked": (
-        *_UNSERVED,
+        *_UNSERVED_RULES,
         "late",
         "behind-limit",
-        *_BEHIND_A_JOB,
+        *_BEHIND_A_JOB_RULES,
         "unserved-name",
         "limit-stopped",
     ),
@@ -57,7 +57,7 @@ _BETTER = {
 }
 
 #: The rules whose concerns are omitted while no worker is alive, because that alone explains them.
-_NEEDS_A_WORKER = {
+_RULES_NEEDING_A_WORKER = {
     name
     for name, rule in rules.RULES.items()
     if rule.word in ("late", "behind", "blocked", "unserved", "silent")
@@ -67,62 +67,64 @@ _NEEDS_A_WORKER = {
 type RuleGuard = Callable[[str], AbstractContextManager[object]]
 
 
-def tone(word: str) -> str:
+def badge_colour(word: str) -> str:
     """Return the colour of a badge."""
     return "warn" if word in ("silent", "disputed", "paused") else "bad"
 
 
-def concerns(metrics: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+def overview_concerns(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
     """Yield every concern that needs attention. After a timeout, yield those found until then."""
     groups, found = list[Concern](), list[Concern]()
     with guard("given-up"):
-        groups.extend(_given_up(metrics))
+        groups.extend(_dead_letter_concerns(metrics))
     subjects = {each.subject for each in groups}
     try:
-        found.extend(judged(metrics, guard))
+        found.extend(concerns_except_dead_letters(metrics, guard))
     finally:
         yield from groups
-        yield from without_echoes(each for each in found if each.subject not in subjects)
+        yield from root_causes_only(each for each in found if each.subject not in subjects)
 
 
-def judged(metrics: Figures, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
+def concerns_except_dead_letters(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
     """Yield the concerns that need attention, except dead letters. Consequences of others are included."""
-    for name in rules.WATCHED:
+    for name in rules.MONITORED_RULES:
         if name != "given-up":
             with guard(name):
-                yield from rules.judge(metrics, [name])
+                yield from rules.find_needing_attention(metrics, [name])
 
 
-def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
+def root_causes_only(concerns: Iterable[Concern]) -> list[Concern]:
     """Omit the concerns that are only consequences of another concern."""
     found = [each for each in concerns if not each.is_echo]
     if any(each.rule == "no-worker" for each in found):
-        found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
+        found = [each for each in found if each.rule not in _RULES_NEEDING_A_WORKER]
     about = {(each.rule, topic) for each in found for topic in _explained_topics(each)}
     unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
     return [
         each
-        for each in _by_slots(found)
+        for each in _merge_same_slot_waits(found)
         if not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
-        and not any((rule, topic) in about for rule in _BETTER.get(each.rule, ()) for topic in _topics(each))
+        and not any(
+            (rule, topic) in about for rule in _ROOT_CAUSE_RULES.get(each.rule, ()) for topic in _topics(each)
+        )
     ]
 
 
-def _by_slots(concerns: list[Concern]) -> Iterator[Concern]:
+def _merge_same_slot_waits(concerns: list[Concern]) -> Iterator[Concern]:
     """Merge the concerns of queues that wait for the same slots.
 
     A queue with its own thresholds stays separate, because its concern may page somebody.
     """
     shared = defaultdict[object, list[Concern]](list)
     for each in concerns:
-        if each.rule == "late" and each.blocker and not conf.thresholds_of(each.queue):
+        if each.rule == "late" and each.blocker and not conf.queue_thresholds(each.queue):
             shared[each.blocker].append(each)
     for each in concerns:
         same_blocker = shared[each.blocker]
         first, *others = same_blocker if each in same_blocker else [each]
         if each is first and others:
             more = _("These queues wait for the same slots: %(queues)s.")
-            names = ", ".join(visible(str(other.queue)) for other in others)
+            names = ", ".join(quote_if_unprintable(str(other.queue)) for other in others)
             yield each._replace(text=f"{each.text} {more % {'queues': names}}")
         elif each is first:
             yield each
@@ -134,21 +136,23 @@ def _topics(concern: Concern) -> Iterator[object]:
 
 def _explained_topics(concern: Concern) -> Iterable[object]:
     """Return the topics that a concern explains. A wait behind one job says nothing about its queue."""
-    return [concern.blocker] if concern.rule in _BEHIND_A_JOB else _topics(concern)
+    return [concern.blocker] if concern.rule in _BEHIND_A_JOB_RULES else _topics(concern)
 
 
-def queue_words(metrics: Figures) -> dict[str, list[str]]:
+def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
     """Return each queue's badges, the most severe first. Pauses and missing workers show immediately."""
     words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in metrics.paused.queues})
-    unserved = (each for each in rules.found(metrics, _UNSERVED) if not each.excused)
-    for each in without_echoes(each for each in (*unserved, *judged(metrics)) if each.queue is not None):
+    unserved = (each for each in rules.find_concerns(metrics, _UNSERVED_RULES) if not each.excused)
+    for each in root_causes_only(
+        each for each in (*unserved, *concerns_except_dead_letters(metrics)) if each.queue is not None
+    ):
         words[str(each.queue)].add(each.word)
     for queue in (queue for counts in metrics.dead.values() for queue in counts.by_queue):
         words[queue].add("given-up")
-    return {queue: [word for word in WORDS if word in badges] for queue, badges in words.items()}
+    return {queue: [word for word in BADGE_LABELS if word in badges] for queue, badges in words.items()}
 
 
-def group_query(name: str, error: str | None) -> dict[str, str]:
+def dead_letter_filters(name: str, error: str | None) -> dict[str, str]:
     """Return the admin filters that select the dead letters with this job name and error."""
     if error is None:
         return {"state": JobState.QUARANTINED.label, "job": name}
@@ -157,9 +161,9 @@ def group_query(name: str, error: str | None) -> dict[str, str]:
     )
 
 
-def _given_up(metrics: Figures) -> Iterator[Concern]:
+def _dead_letter_concerns(metrics: Metrics) -> Iterator[Concern]:
     """Yield one concern per job name and error. These replace the rule's one concern per queue."""
-    groups = sorted(metrics.given_up.items(), key=lambda item: -len(item[1]))
+    groups = sorted(metrics.dead_by_error.items(), key=lambda item: -len(item[1]))
     for rank, ((name, error), ids) in enumerate(groups):
         text = ngettext(
             "%(number)s job of %(name)s was dead-lettered: %(error)s.",
@@ -172,16 +176,16 @@ def _given_up(metrics: Figures) -> Iterator[Concern]:
                 "%(number)s jobs of %(name)s were quarantined.",
                 len(ids),
             )
-        number = Number(value=len(ids), more=metrics.more_given_up)
+        number = BoundedCount(value=len(ids), more=metrics.has_more_dead)
         text %= {"number": number, "name": name, "error": error_label(error)}
-        if rank < MOST_COUNTED and metrics.held_by_failures.by_queue:
+        if rank < MAX_DESCENDANT_COUNTS and metrics.held_by_failures.by_queue:
             held = stuck_children.count_descendants(
-                ids, have_failed=True, most=MOST_READ, using=metrics.using
+                ids, have_failed=True, most=MAX_ROWS_READ, using=metrics.using
             )
             if held.value:
-                count = Number(value=held.value, more=held.more or number.more)
+                count = BoundedCount(value=held.value, more=held.more or number.more)
                 text += " " + _("Jobs that wait because of it: %(count)s.") % {"count": count}
-        concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))
+        concern = Concern(text, "", len(ids), "job", dead_letter_filters(name, error), partial(max, ids))
         yield concern._replace(subject=(name, error), rule="given-up", word="given-up", number=number)
 
 

@@ -12,13 +12,13 @@ from django_backwave import conf
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads import wait_verdicts
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.reads.metrics import Metrics
 
 #: The highest value that passes, keyed by a threshold's or a rule's name. A rule without one is skipped.
 type Thresholds = Mapping[str, float]
 
 #: A threshold that every concern exceeds.
-ANY = -math.inf
+ALWAYS_EXCEEDED = -math.inf
 
 
 class Rule(NamedTuple):
@@ -27,56 +27,56 @@ class Rule(NamedTuple):
     word: str
     threshold: str
     check: str | None
-    find: Callable[[Figures], Iterable[Concern]]
+    find: Callable[[Metrics], Iterable[Concern]]
 
 
 #: Keyed by the rule's label in the metric ``backwave_needs_attention``.
 RULES = {
-    "database-locked": Rule("locked", "no_worker", None, findings.write_lock),
-    "given-up": Rule("given-up", "max_dead", "dead-letters", findings.given_up),
-    "held": Rule("held", "max_dead", "held-children", findings.held),
-    "failing": Rule("failing", "notice", None, findings.failing),
-    "late": Rule("late", "max_due_age", "late-jobs", findings.late),
-    "many-due": Rule("late", "max_due", None, findings.many_due),
-    "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.behind_limit),
-    "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.behind_key),
-    "behind-sequence": Rule("behind", "max_due_age", "late-jobs", findings.behind_sequence),
-    "unsent": Rule("late", "max_due_age", "late-messages", findings.unsent),
-    "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.undelivered),
-    "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.lapsed),
-    "stranded": Rule("held", "max_due_age", "stranded-children", findings.stranded),
-    "untold": Rule("late", "max_due_age", "untold-children", findings.untold),
-    "no-worker": Rule("unserved", "no_worker", None, findings.no_worker),
-    "unserved": Rule("unserved", "require_served", "unserved-queues", findings.unserved_queues),
-    "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.unserved_lanes),
-    "unserved-name": Rule("unserved", "require_served", "unserved-names", findings.unserved_names),
-    "unroutable": Rule("unserved", "max_due_age", "unroutable-jobs", findings.unroutable),
-    "undeclared-limit": Rule("unserved", "require_served", "stopped-lanes", findings.undeclared_limits),
-    "no-consumer": Rule("unserved", "require_served", "consumers", findings.no_consumer),
-    "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.stuck_consumers),
-    "silent": Rule("silent", "notice", None, findings.silent),
-    "no-progress": Rule("blocked", "max_running", "long-runs", findings.no_progress),
-    "slot-kept": Rule("blocked", "notice", "kept-slots", findings.kept_slots),
-    "paused": Rule("paused", "max_paused", "pauses", findings.paused),
-    "limit-stopped": Rule("paused", "max_paused", "stopped-lanes", findings.stopped_limits),
-    "schedule-failing": Rule("failing", "max_due_age", "schedules", findings.failing_schedules),
-    "schedule-late": Rule("late", "max_due_age", "schedules", findings.late_schedules),
-    "schedule-blocked": Rule("blocked", "max_due_age", "schedules", findings.blocked_schedules),
-    "schedule-unserved": Rule("unserved", "require_served", "schedules", findings.unserved_schedules),
-    "schedule-paused": Rule("paused", "max_paused", "pauses", findings.paused_schedules),
-    "schedule-disputed": Rule("disputed", "notice", "schedules", findings.disputed_schedules),
+    "database-locked": Rule("locked", "no_worker", None, findings.find_sqlite_write_lock),
+    "given-up": Rule("given-up", "max_dead", "dead-letters", findings.find_dead_letters),
+    "held": Rule("held", "max_dead", "held-children", findings.find_held_by_failed_parent),
+    "failing": Rule("failing", "notice", None, findings.find_failing_jobs),
+    "late": Rule("late", "max_due_age", "late-jobs", findings.find_late_jobs),
+    "many-due": Rule("late", "max_due", None, findings.find_large_backlogs),
+    "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.find_full_limit_waits),
+    "behind-key": Rule("behind", "max_due_age", "late-jobs", findings.find_key_waits),
+    "behind-sequence": Rule("behind", "max_due_age", "late-jobs", findings.find_sequence_waits),
+    "unsent": Rule("late", "max_due_age", "late-messages", findings.find_unsent_messages),
+    "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.find_undelivered_jobs),
+    "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.find_expired_leases),
+    "stranded": Rule("held", "max_due_age", "stranded-children", findings.find_stranded_children),
+    "untold": Rule("late", "max_due_age", "untold-children", findings.find_unnotified_children),
+    "no-worker": Rule("unserved", "no_worker", None, findings.find_missing_worker),
+    "unserved": Rule("unserved", "require_served", "unserved-queues", findings.find_unserved_queues),
+    "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.find_unserved_lanes),
+    "unserved-name": Rule("unserved", "require_served", "unserved-names", findings.find_unserved_names),
+    "unroutable": Rule("unserved", "max_due_age", "unroutable-jobs", findings.find_unroutable_jobs),
+    "undeclared-limit": Rule("unserved", "require_served", "stopped-lanes", findings.find_undeclared_limits),
+    "no-consumer": Rule("unserved", "require_served", "consumers", findings.find_missing_consumers),
+    "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.find_stuck_consumers),
+    "silent": Rule("silent", "notice", None, findings.find_silent_workers),
+    "no-progress": Rule("blocked", "max_running", "long-runs", findings.find_jobs_without_progress),
+    "slot-kept": Rule("blocked", "notice", "kept-slots", findings.find_overrunning_handlers),
+    "paused": Rule("paused", "max_paused", "pauses", findings.find_pauses),
+    "limit-stopped": Rule("paused", "max_paused", "stopped-lanes", findings.find_stopped_limits),
+    "schedule-failing": Rule("failing", "max_due_age", "schedules", findings.find_failing_schedules),
+    "schedule-late": Rule("late", "max_due_age", "schedules", findings.find_late_schedules),
+    "schedule-blocked": Rule("blocked", "max_due_age", "schedules", findings.find_blocked_schedules),
+    "schedule-unserved": Rule("unserved", "require_served", "schedules", findings.find_unserved_schedules),
+    "schedule-paused": Rule("paused", "max_paused", "pauses", findings.find_paused_schedules),
+    "schedule-disputed": Rule("disputed", "notice", "schedules", findings.find_disputed_schedules),
 }
 
 #: The rules that the overview, alerts and the metrics use.
-WATCHED = [name for name in RULES if name != "many-due"]
+MONITORED_RULES = [name for name in RULES if name != "many-due"]
 
 
-def thresholds_of(options: Mapping[str, object]) -> dict[str, float]:
+def thresholds_from_options(options: Mapping[str, object]) -> dict[str, float]:
     """Extract the thresholds from the health check's parameters or from a command's options."""
     names = ("max_due_age", "max_due", "max_dead", "max_paused", "max_running")
     numbers = {name: options.get(name) for name in names}
     given = {name: value for name, value in numbers.items() if isinstance(value, int | float)}
-    return given | ({"require_served": ANY} if options.get("require_served") else {})
+    return given | ({"require_served": ALWAYS_EXCEEDED} if options.get("require_served") else {})
 
 
 def threshold_of(rule: str, thresholds: Thresholds) -> float:
@@ -84,18 +84,20 @@ def threshold_of(rule: str, thresholds: Thresholds) -> float:
     return thresholds.get(rule, thresholds.get(RULES[rule].threshold, math.inf))
 
 
-def asked(thresholds: Thresholds) -> list[str]:
+def rules_with_threshold(thresholds: Thresholds) -> list[str]:
     """Return the rules that have a threshold."""
     return [name for name in RULES if threshold_of(name, thresholds) < math.inf]
 
 
-def found(metrics: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+def find_concerns(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
     """Yield every concern that these rules find. Call this inside ``Metrics.read``."""
     for name in rules:
         yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(metrics))
 
 
-def beyond(concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True) -> Iterator[Concern]:
+def exceeding_thresholds(
+    concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True
+) -> Iterator[Concern]:
     """Yield the concerns above their threshold. With ``excuse=False``, paused and later jobs count too."""
     for each in concerns:
         if each.value > threshold_of(each.rule, thresholds) and not (excuse and each.excused):
@@ -110,10 +112,10 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
     if given and (concern.rule in given or name in given):
         return value > threshold_of(concern.rule, given)
     if name in ("max_due_age", "require_served") and concern.rule != "schedule-failing":
-        return value == math.inf or wait_verdicts.is_too_long(concern.queue, value, moves=concern.moves)
+        return value == math.inf or wait_verdicts.is_wait_too_long(concern.queue, value, moves=concern.moves)
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 
 
-def judge(metrics: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+def find_needing_attention(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
     """Yield the concerns of these rules that need attention, including consequences of other concerns."""
-    return filter(needs_attention, found(metrics, rules))
+    return filter(needs_attention, find_concerns(metrics, rules))

@@ -9,13 +9,13 @@ from django.db import OperationalError
 
 from django_backwave import conf, shards
 from django_backwave.client import placement
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.conf import has_celery, jobs_database
 from django_backwave.core import celery
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
-from django_backwave.core.user_input import cleaned, ids_in
+from django_backwave.core.user_input import clean_input, find_job_ids
 from django_backwave.reasons import Answer
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
 
 class HasId(Protocol):
@@ -40,27 +40,29 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
         >>> reason.code, reason.operation
         ('given-up', 'requeue')
     """
-    from django_backwave.monitoring.reads.why import explain  # this module may load before the models
+    from django_backwave.monitoring.reads.why import explain_job  # this module may load before the models
 
-    given, using = getattr(job, "id", job), using or shards.known(getattr(job, "database", None))
-    for alias in [using] if using else placement.searched():
+    given, using = getattr(job, "id", job), using or shards.alias_if_sharded(getattr(job, "database", None))
+    for alias in [using] if using else placement.databases_to_search():
         # Ignore an unreachable shard here. It is queried again below, unless another shard has the job.
         with suppress(OperationalError) if conf.shards() and not using else nullcontext():
-            if isinstance(given, UUID | str) and (of_task := celery_jobs(str(given), using=alias)):
-                return explain(max(of_task), using=alias)
-    job_id = id_of(job)
-    return explain(job_id, using=using or placement.of_job(job_id) or jobs_database())
+            if isinstance(given, UUID | str) and (of_task := find_celery_job_ids(str(given), using=alias)):
+                return explain_job(max(of_task), using=alias)
+    job_id = extract_job_id(job)
+    return explain_job(job_id, using=using or placement.find_job_database(job_id) or jobs_database())
 
 
-def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
+def find_celery_job_ids(pasted: str, *, using: str) -> set[UUID]:
     """Return the jobs of the Celery tasks whose ids are in a string. Makes no query without Celery."""
-    from django_backwave.store.common.tags import tagged_by_value
+    from django_backwave.store.common.tags import find_jobs_by_tag_values
 
     if not has_celery():
         return set()
-    ids = {*map(str, ids_in(pasted)[0]), cleaned(pasted)[:TAG_VALUE_LENGTH]}
-    with unless_silent(using):
-        return set(tagged_by_value(celery.TAG, [id for id in ids if id.isprintable()], each=20, using=using))
+    ids = {*map(str, find_job_ids(pasted)[0]), clean_input(pasted)[:TAG_VALUE_LENGTH]}
+    with fail_if_unresponsive(using):
+        return set(
+            find_jobs_by_tag_values(celery.TAG, [id for id in ids if id.isprintable()], each=20, using=using)
+        )
 
 
 async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
@@ -68,17 +70,17 @@ async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
     return await sync_to_async(why)(job, using=using)
 
 
-def id_of(job: object) -> UUID:
+def extract_job_id(job: object) -> UUID:
     """Return the id of a result or handle, or the one id in a pasted string."""
     given = getattr(job, "id", job)
     if not isinstance(given, UUID | str):
-        raise TypeError(f"why() takes a job's id, result or handle, got {shown(job)}.")
-    full, _ = ids_in(str(given))
+        raise TypeError(f"why() takes a job's id, result or handle, got {short_repr(job)}.")
+    full, _ = find_job_ids(str(given))
     if len(full) > 1:
-        raise ValueError(f"{shown(given)} has {len(full)} job ids. Ask about one at a time.")
+        raise ValueError(f"{short_repr(given)} has {len(full)} job ids. Ask about one at a time.")
     if not full:
         raise ValueError(
-            f"{shown(given)} has no full job id, such as 01a2a9f7-6d74-715a-9713-8ce641ac56e9. "
+            f"{short_repr(given)} has no full job id, such as 01a2a9f7-6d74-715a-9713-8ce641ac56e9. "
             "The admin's search finds a job by its short id."
         )
     return full.pop()

@@ -17,12 +17,12 @@ from django_backwave.client.name_checks import (
 )
 from django_backwave.client.notes import Tag
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, JobState
-from django_backwave.core.user_input import Name, exact_name
+from django_backwave.core.user_input import TypedName, look_up_exact_name
 from django_backwave.operations import Matched, conditions
 from django_backwave.operations.name_input import clean_and_check_name
 
 if TYPE_CHECKING:
-    from django_backwave.store.operate.bulk import Slice
+    from django_backwave.store.operate.bulk import BatchResult
 
 
 def cancel_matching(
@@ -61,13 +61,15 @@ def cancel_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
-    using = placement.for_operation(using, "cancel_matching()")
-    only: bulk.Sieve = partial(conditions.of_own_lane, lane, using=using) if lane else list
+    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
+    using = placement.database_for_operation(using, "cancel_matching()")
+    only: bulk.IdFilter = partial(conditions.filter_ids_by_lane, lane, using=using) if lane else list
     step = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
-    for each in conditions.states(state) & TERMINAL:
-        _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
-    return _explained(_all(step, before, slices), using, queue, name)
+    for each in conditions.parse_states(state) & TERMINAL:
+        _warn_about_state(
+            each, "a job that has ended can't be cancelled; discard_matching() closes dead ones"
+        )
+    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
 
 
 def requeue_matching(
@@ -114,20 +116,20 @@ def requeue_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
-    using = placement.for_operation(using, "requeue_matching()")
+    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, error)
+    using = placement.database_for_operation(using, "requeue_matching()")
     step = partial(
         bulk.requeue_step,
         where,
-        state=_one(state),
+        state=_single_state(state),
         reset_failures=reset_failures,
         warn_of_cancelled=state is None,
         actor=actor,
         using=using,
     )
-    for each in conditions.states(state) - REQUEUEABLE:
-        _warn_of_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
-    return _explained(_all(step, before, slices), using, queue, name)
+    for each in conditions.parse_states(state) - REQUEUEABLE:
+        _warn_about_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
+    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
 
 
 def discard_matching(
@@ -173,21 +175,21 @@ def discard_matching(
     """
     from django_backwave.store.operate import bulk
 
-    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
-    if others := conditions.states(state) - GIVEN_UP:
+    where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, error)
+    if others := conditions.parse_states(state) - GIVEN_UP:
         raise ValueError(
             f"state must be DEAD_LETTERED or QUARANTINED, because no other job can be discarded; got "
             f"{min(others).name}. To stop unfinished jobs, use cancel_matching()."
         )
-    using = placement.for_operation(using, "discard_matching()")
+    using = placement.database_for_operation(using, "discard_matching()")
     note, done = check_note(note), check_done(done)
     step = partial(
-        bulk.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
+        bulk.discard_step, where, state=_single_state(state), note=note, done=done, actor=actor, using=using
     )
-    return _explained(_all(step, before, slices), using, queue, name)
+    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
 
 
-def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) -> Matched:
+def _run_batches(step: Callable[..., BatchResult], before: UUID | None, slices: int | None) -> Matched:
     counts: Counter[Enum] = Counter()
     if slices is not None and slices < 1:  # returning ``before=None`` would wrongly mean "finished"
         return Matched(counts=counts, before=before or UUID(int=2**128 - 1))
@@ -202,22 +204,22 @@ def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) ->
     return Matched(counts=counts, before=before)
 
 
-def _one(state: object) -> JobState | None:
+def _single_state(state: object) -> JobState | None:
     """Return the state if only one is given, so that the others need not be searched."""
     return state if isinstance(state, JobState) else None
 
 
-def _explained(matched: Matched, using: str, queue: str | None, name: str | None) -> Matched:
+def _warn_if_misspelt(matched: Matched, using: str, queue: str | None, name: str | None) -> Matched:
     """Warn about a misspelt queue or job name if nothing matched."""
     if not matched.counts and matched.before is None:
         for kind, typed in (("queue", queue), ("name", name)):
             if typed is not None:
-                clean_and_check_name(kind, typed, using, exact_name)
+                clean_and_check_name(kind, typed, using, look_up_exact_name)
     return matched
 
 
-def _warn_of_state(state: JobState, advice: str) -> None:
+def _warn_about_state(state: JobState, advice: str) -> None:
     """Warn that the operation never applies to this state. Suggesting a similar state could be dangerous."""
     from django_backwave.operations import names
 
-    names.warn_if_unknown(Name(state.name, False), "state", advice)
+    names.warn_if_unknown(TypedName(state.name, False), "state", advice)

@@ -10,13 +10,13 @@ from uuid import UUID
 
 from django_backwave import conf
 from django_backwave.client import discovery, placement
-from django_backwave.client.datetime_checks import checked_instant
+from django_backwave.client.datetime_checks import check_datetime
 from django_backwave.client.name_checks import (
     check_done,
-    check_new_queue,
     check_note,
+    check_queue_and_warn,
 )
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.core.actions import (
     CancelResult,
     ChangeResult,
@@ -25,12 +25,14 @@ from django_backwave.core.actions import (
     RescheduleResult,
     RunAgain,
 )
-from django_backwave.core.bounds import HIGHEST, LOWEST
-from django_backwave.operations.results import ById
-from django_backwave.store.database.transactions import will_write
+from django_backwave.core.bounds import MAX_PRIORITY, MIN_PRIORITY
+from django_backwave.operations.results import ResultsById
+from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 
-def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[CancelResult]:
+def cancel(
+    job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
+) -> ResultsById[CancelResult]:
     """Cancel jobs (G8), and return the result for each one that exists.
 
     A job that waits never runs. The handler of a running job is asked to stop.
@@ -47,12 +49,12 @@ def cancel(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None 
     """
     from django_backwave.store.operate import actions
 
-    return _where_they_are(partial(actions.cancel, actor=actor), job_ids, using)
+    return _run_in_each_shard(partial(actions.cancel, actor=actor), job_ids, using)
 
 
 def requeue(
     job_ids: Iterable[UUID | str], *, reset_failures: bool = True, actor: str = "", using: str | None = None
-) -> ById[RequeueResult]:
+) -> ResultsById[RequeueResult]:
     """Let dead-lettered, quarantined and cancelled jobs run again; return the result for each.
 
     A job becomes due now, unless it has never started and its due time is in the future. Its expiry is
@@ -71,7 +73,7 @@ def requeue(
     """
     from django_backwave.store.operate import actions
 
-    return _where_they_are(
+    return _run_in_each_shard(
         partial(actions.requeue, reset_failures=reset_failures, actor=actor), job_ids, using
     )
 
@@ -83,7 +85,7 @@ def discard(
     done: bool | None = None,
     actor: str = "",
     using: str | None = None,
-) -> ById[DiscardResult]:
+) -> ResultsById[DiscardResult]:
     """Close dead-lettered and quarantined jobs without running them; return the result for each.
 
     They become CANCELLED. No signal is sent, and no reaction is enqueued.
@@ -103,10 +105,12 @@ def discard(
     from django_backwave.store.operate import discard as store
 
     operation = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
-    return _where_they_are(operation, job_ids, using)
+    return _run_in_each_shard(operation, job_ids, using)
 
 
-def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None) -> ById[RunAgain]:
+def run_again(
+    job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
+) -> ResultsById[RunAgain]:
     """Enqueue copies of jobs with keys as new generations; return the result for each.
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
@@ -130,12 +134,14 @@ def run_again(job_ids: Iterable[UUID | str], *, actor: str = "", using: str | No
     """
     from django_backwave.store.operate import run_again as store
 
-    return _where_they_are(partial(store.run_again, names=discovery.names_of, actor=actor), job_ids, using)
+    return _run_in_each_shard(
+        partial(store.run_again, names=discovery.name_and_aliases, actor=actor), job_ids, using
+    )
 
 
 def reschedule(
     job_ids: Iterable[UUID | str], due_at: datetime, *, actor: str = "", using: str | None = None
-) -> ById[RescheduleResult]:
+) -> ResultsById[RescheduleResult]:
     """Set the due time of jobs that wait to run; return the result for each one that exists.
 
     A job keeps its expiry, even if that comes before the new time, and still waits for its parents.
@@ -154,13 +160,13 @@ def reschedule(
     """
     from django_backwave.store.operate import adjust
 
-    at = checked_instant(due_at, "due_at")
-    return _where_they_are(partial(adjust.reschedule, due_at=at, actor=actor), job_ids, using)
+    at = check_datetime(due_at, "due_at")
+    return _run_in_each_shard(partial(adjust.reschedule, due_at=at, actor=actor), job_ids, using)
 
 
 def run_now(
     job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
-) -> ById[RescheduleResult]:
+) -> ResultsById[RescheduleResult]:
     """Make pending jobs due now, even if their parents have not ended; return the result for each.
 
     A job that waits for an earlier one of its sequence is left as it is.
@@ -177,7 +183,7 @@ def run_now(
     """
     from django_backwave.store.operate import adjust
 
-    return _where_they_are(partial(adjust.run_now, actor=actor), job_ids, using)
+    return _run_in_each_shard(partial(adjust.run_now, actor=actor), job_ids, using)
 
 
 def change(
@@ -187,7 +193,7 @@ def change(
     queue: str | None = None,
     actor: str = "",
     using: str | None = None,
-) -> ById[ChangeResult]:
+) -> ResultsById[ChangeResult]:
     """Change the priority or queue of jobs that wait to run; return the result for each.
 
     Args:
@@ -204,48 +210,52 @@ def change(
     """
     from django_backwave.store.operate import adjust
 
-    if priority is not None and not _is_priority(priority):
-        raise ValueError(f"priority must be an integer from {LOWEST} to {HIGHEST}, got {shown(priority)}.")
+    if priority is not None and not _is_valid_priority(priority):
+        raise ValueError(
+            f"priority must be an integer from {MIN_PRIORITY} to {MAX_PRIORITY}, got {short_repr(priority)}."
+        )
     if queue is not None:
-        check_new_queue(queue, "change()")
-    return _where_they_are(
+        check_queue_and_warn(queue, "change()")
+    return _run_in_each_shard(
         partial(adjust.change, priority=priority, queue=queue, actor=actor), job_ids, using
     )
 
 
-def _where_they_are[Result](
+def _run_in_each_shard[Result](
     operation: Callable[..., dict[UUID, Result]], job_ids: Iterable[UUID | str], using: str | None
-) -> ById[Result]:
+) -> ResultsById[Result]:
     """Run an operation in the given database, or else in each shard that has some of the jobs."""
     from django_backwave.store.operate import cross_shard
 
-    ids = _ids(job_ids)
+    ids = _parse_job_ids(job_ids)
     if using or not conf.shards():
         using = using or conf.jobs_database()
-        will_write(using)
-        return ById(operation(ids, using=using))
-    found = placement.of_jobs(ids)
-    cross_shard.refuse(found)  # the caller can't tell from the ids which shards need a transaction
-    return ById(
+        take_sqlite_write_lock(using)
+        return ResultsById(operation(ids, using=using))
+    found = placement.group_by_database(ids)
+    cross_shard.refuse_foreign_transactions(
+        found
+    )  # the caller can't tell from the ids which shards need a transaction
+    return ResultsById(
         item for alias, shard_ids in found.items() for item in operation(shard_ids, using=alias).items()
     )
 
 
-def _ids(job_ids: Iterable[UUID | str]) -> list[UUID]:
+def _parse_job_ids(job_ids: Iterable[UUID | str]) -> list[UUID]:
     if isinstance(job_ids, UUID | str):
         raise TypeError(
-            f"job_ids must be a list of ids, got the single {shown(job_ids)}. Put it into a list."
+            f"job_ids must be a list of ids, got the single {short_repr(job_ids)}. Put it into a list."
         )
-    return [job_id if isinstance(job_id, UUID) else _id(job_id) for job_id in job_ids]
+    return [job_id if isinstance(job_id, UUID) else _parse_job_id(job_id) for job_id in job_ids]
 
 
-def _id(value: object) -> UUID:
+def _parse_job_id(value: object) -> UUID:
     if isinstance(value, str):
         with suppress(ValueError):
             return UUID(value)
     kind = ValueError if isinstance(value, str) else TypeError
-    raise kind(f"A job's id is a UUID, or its string form, such as a result's id; got {shown(value)}.")
+    raise kind(f"A job's id is a UUID, or its string form, such as a result's id; got {short_repr(value)}.")
 
 
-def _is_priority(value: object) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and LOWEST <= value <= HIGHEST
+def _is_valid_priority(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and MIN_PRIORITY <= value <= MAX_PRIORITY

@@ -7,28 +7,28 @@ from uuid import UUID
 from django.db.models import Q
 
 from django_backwave.client import discovery, lanes, registry
-from django_backwave.client.datetime_checks import checked_instant
-from django_backwave.client.name_checks import check_name, check_queue, checked_word
-from django_backwave.client.notes import Tag, words
-from django_backwave.client.payload import shown
+from django_backwave.client.datetime_checks import check_datetime
+from django_backwave.client.name_checks import check_name, check_queue, check_short_string
+from django_backwave.client.notes import Tag, parse_tags
+from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.states import JobState
-from django_backwave.core.user_input import text_in
+from django_backwave.core.user_input import as_plain_string
 
 
-def states(given: JobState | Collection[JobState] | None) -> frozenset[JobState]:
+def parse_states(given: JobState | Collection[JobState] | None) -> frozenset[JobState]:
     """Return the states of a ``state`` filter, or an empty set if it is None. Raises TypeError."""
     if given is None:
         return frozenset()
     several = given if isinstance(given, Collection) else [given]
     if not several or not all(isinstance(each, JobState) for each in several):
         raise TypeError(
-            f"state must be a JobState, such as JobState.READY, or a list of them; got {shown(given)}."
+            f"state must be a JobState, such as JobState.READY, or a list of them; got {short_repr(given)}."
         )
     return frozenset(several)
 
 
-def matching(
+def build_condition(
     queue: str | None,
     name: str | None,
     state: JobState | Collection[JobState] | None,
@@ -40,34 +40,41 @@ def matching(
 ) -> Q:
     """Return the condition that a job matches all given filters. Raises TypeError or ValueError."""
     # Imported here, because ``operations`` may be imported before the models are ready.
-    from django_backwave.monitoring.reads.job_list import of_lane
-    from django_backwave.store.common.tags import ids_with
+    from django_backwave.monitoring.reads.job_list import lane_condition
+    from django_backwave.store.common.tags import tagged_ids_subquery
     from django_backwave.store.reads.failures import failed_with
 
-    earlier = None if enqueued_before is None else checked_instant(enqueued_before, "enqueued_before")
-    numbers = sorted(each.value for each in states(state)) or None
+    earlier = None if enqueued_before is None else check_datetime(enqueued_before, "enqueued_before")
+    numbers = sorted(each.value for each in parse_states(state)) or None
     queue = None if queue is None else check_queue(queue, "the condition")
-    names = None if name is None else discovery.names_of(check_name(name, "the condition"))
+    names = None if name is None else discovery.name_and_aliases(check_name(name, "the condition"))
     values = {"queue": queue, "name__in": names, "state__in": numbers, "enqueued_at__lt": earlier}
     given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
     if tag is not None:
-        given["pk__in"] = ids_with(*words([tag])[0])
+        given["pk__in"] = tagged_ids_subquery(*parse_tags([tag])[0])
     where = Q(**given) if error is None else Q(**given) & failed_with(error)
     if lane is not None:
-        inside = of_lane(checked_word(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".'))
+        inside = lane_condition(
+            check_short_string(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".')
+        )
         discovery.discover_if_possible()
-        limited = filter(lanes.routes(registry.tasks()).__contains__, registry.names())
+        limited = filter(lanes.build_routes(registry.tasks()).__contains__, registry.names())
         where &= inside | Q(lane=None, name__in=list(limited)) if or_laneless else inside
     if not where:
         raise ValueError("Give at least one condition: queue, name, state, enqueued_before, tag or lane.")
     return where
 
 
-def of_own_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
+def filter_ids_by_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
     """Filter job ids by lane. Jobs without a lane yet, such as children, stay if they would get this one."""
     from django_backwave.models import Job
 
-    routes, laneless = lanes.routes(registry.tasks()), Job.objects.using(using).filter(pk__in=ids, lane=None)
+    routes, laneless = (
+        lanes.build_routes(registry.tasks()),
+        Job.objects.using(using).filter(pk__in=ids, lane=None),
+    )
     rows = laneless.values_list("pk", "name", Job.as_stored("payload"))
     own = {pk: routes.own_lane(name, payload, None) for pk, name, payload in rows.iterator()}
-    return [pk for pk in ids if pk not in own or text_in(lane) in (own[pk], own[pk].partition("/")[0])]
+    return [
+        pk for pk in ids if pk not in own or as_plain_string(lane) in (own[pk], own[pk].partition("/")[0])
+    ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 from django_backwave.client import limits, placement
-from django_backwave.client.payload import shown
-from django_backwave.core.limits import Numbers
+from django_backwave.client.payload import short_repr
+from django_backwave.core.limits import LimitNumbers
 from django_backwave.exceptions import InvalidJob
 
 
@@ -43,12 +43,12 @@ def set_limit(
     from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
-    numbers = limits.checked_numbers(at_once, starts, per, f"set_limit({shown(name)})", fewest=0)
-    if numbers == Numbers():
+    numbers = limits.check_numbers(at_once, starts, per, f"set_limit({short_repr(name)})", fewest=0)
+    if numbers == LimitNumbers():
         raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes an override.")
-    using = placement.for_operation(using, "set_limit()")
-    key = limit_names.key_of(name, each, using)
-    limit_names.log(key, limit_names.doubts(key, using))
+    using = placement.database_for_operation(using, "set_limit()")
+    key = limit_names.resolve_limit_key(name, each, using)
+    limit_names.log_warnings(key, limit_names.override_warnings(key, using))
     return store.set_numbers(key, numbers, keep=True, actor=actor, using=using)
 
 
@@ -72,10 +72,10 @@ def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: s
     from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
-    using = placement.for_operation(using, "reset_limit()")
-    key = limit_names.key_of(name, each, using)
-    limit_names.log(key, limit_names.if_unused(key, using))
-    return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
+    using = placement.database_for_operation(using, "reset_limit()")
+    key = limit_names.resolve_limit_key(name, each, using)
+    limit_names.log_warnings(key, limit_names.unused_limit_warnings(key, using))
+    return store.set_numbers(key, LimitNumbers(), keep=False, actor=actor, using=using)
 
 
 def open_limit(name: str, *, each: str | None = None, actor: str = "", using: str | None = None) -> bool:
@@ -100,7 +100,7 @@ def open_limit(name: str, *, each: str | None = None, actor: str = "", using: st
     from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
-    using = placement.for_operation(using, "open_limit()")
-    key = limit_names.key_of(name, each, using)
-    limit_names.log(key, limit_names.if_unused(key, using))
+    using = placement.database_for_operation(using, "open_limit()")
+    key = limit_names.resolve_limit_key(name, each, using)
+    limit_names.log_warnings(key, limit_names.unused_limit_warnings(key, using))
     return store.reopen(key, actor=actor, using=using)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from django_backwave.core.user_input import Name, read_name, text_in
+from django_backwave.core.user_input import TypedName, as_plain_string, read_name
 
 
-def clean_and_check_name(kind: str, typed: str, using: str, read: Callable[..., Name] = read_name) -> str:
+def clean_and_check_name(
+    kind: str, typed: str, using: str, read: Callable[..., TypedName] = read_name
+) -> str:
     """Return a queue or job name cleaned, and log a warning if it is unknown."""
     from django_backwave.operations import names
 
     known = names.known_queues(using) if kind == "queue" else names.known_names(using)
-    return names.warn_if_unknown(read(text_in(typed), known), kind)
+    return names.warn_if_unknown(read(as_plain_string(typed), known), kind)

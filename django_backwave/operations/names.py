@@ -3,22 +3,22 @@
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
-from django_backwave.core.user_input import Name, without_lists
+from django_backwave.core.user_input import TypedName, without_comma_lists
 from django_backwave.logs import get_logger
 from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
 
 #: The maximum number of (queue, priority) pairs to read. MySQL aborts a recursive query at 1,000 steps.
-MOST_TRACKS = 900
+MAX_QUEUE_PRIORITY_PAIRS = 900
 
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
     workers = lookups.live_workers(using=using)
     return {
-        *(queue for queue, _ in lookups.ready_tracks(limit=MOST_TRACKS, using=using)),
-        *(queue for worker in workers for queue in without_lists(worker.queues or ())),
+        *(queue for queue, _ in lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)),
+        *(queue for worker in workers for queue in without_comma_lists(worker.queues or ())),
         *declared_queues(),
     }
 
@@ -41,7 +41,7 @@ def known_names(using: str) -> set[str]:
     return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 
 
-def warn_if_unknown(name: Name, kind: str, advice: str = "check the spelling") -> str:
+def warn_if_unknown(name: TypedName, kind: str, advice: str = "check the spelling") -> str:
     """Log a warning about an unknown queue, job name or state, and return the name."""
     if not name.known:
         advice = f"did you mean {name.nearest!r}?" if name.nearest else advice

@@ -36,8 +36,8 @@ def pause(
     """
     from django_backwave.store.operate import pause as store
 
-    kind, typed = _target(queue, name)
-    using = placement.for_operation(using, "pause()")
+    kind, typed = _parse_pause_target(queue, name)
+    using = placement.database_for_operation(using, "pause()")
     target = clean_and_check_name(kind, typed, using)
     return store.pause(kind, target or typed, actor=actor, using=using)
 
@@ -60,15 +60,15 @@ def resume(
     """
     from django_backwave.store.operate import pause as store
 
-    kind, typed = _target(queue, name)
-    using = placement.for_operation(using, "resume()")
-    paused = store.pauses(using=using)
+    kind, typed = _parse_pause_target(queue, name)
+    using = placement.database_for_operation(using, "resume()")
+    paused = store.read_pauses(using=using)
     exact = typed in (paused.names if queue is None else paused.queues)
     target = typed if exact else clean_and_check_name(kind, typed, using)
-    return store.resume(kind, target, names_of=discovery.names_of, actor=actor, using=using)
+    return store.resume(kind, target, names_of=discovery.name_and_aliases, actor=actor, using=using)
 
 
-def _target(queue: str | None, name: str | None) -> tuple[Pause.Kind, str]:
+def _parse_pause_target(queue: str | None, name: str | None) -> tuple[Pause.Kind, str]:
     from django_backwave.models import Pause
 
     if (queue is None) is (name is None):

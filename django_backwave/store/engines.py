@@ -6,10 +6,10 @@ from typing import Protocol
 from uuid import UUID
 
 from django_backwave.core.latches import NewLatch
-from django_backwave.core.limits import Grant, Head, LimitSnapshot
-from django_backwave.core.protocol import QueuePosition, Verdict
+from django_backwave.core.limits import Grant, LaneHead, LimitSnapshot
+from django_backwave.core.protocol import QueuePosition, SettleVerdict
 from django_backwave.core.work import AttemptKey, NewJob
-from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, ScanResult, Started
+from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, ScanResult, StartedGrants
 from django_backwave.store.common.settlements import CompletionResult, Settlement
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.portable import engine as portable
@@ -27,7 +27,7 @@ class SettleAndClaim(Protocol):
         worker: str,
         using: str,
         now: datetime | None,
-    ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+    ) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
         """Return the settle's verdicts and the claim's result."""
 
 
@@ -69,7 +69,7 @@ class Engine(Protocol):
         worker: str,
         using: str,
         now: datetime | None,
-    ) -> dict[AttemptKey, Verdict]:
+    ) -> dict[AttemptKey, SettleVerdict]:
         """Write the settlements that pass the fence, and return verdicts only for the written ones.
 
         Skips locked rows. Also skips jobs that have children, unless ``with_parents`` is set.
@@ -95,7 +95,7 @@ class Engine(Protocol):
         *,
         using: str,
         now: datetime | None,
-    ) -> list[Head]:
+    ) -> list[LaneHead]:
         """Return the next job of each lane that has one."""
 
     def read_gates(self, keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
@@ -110,11 +110,11 @@ class Engine(Protocol):
         worker: str,
         using: str,
         now: datetime | None,
-    ) -> Started:
+    ) -> StartedGrants:
         """Lease a job from its lane for each grant that is still valid."""
 
 
-def engine(using: str) -> Engine:
+def get_engine(using: str) -> Engine:
     """Return the engine for a database alias."""
     if is_postgres(using):
         return postgres

@@ -18,7 +18,7 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store.database import clock
 
 
-def held(
+def held_leases(
     job_ids: Sequence[UUID], attempt: int, worker: str, *, using: str, now: datetime | None = None
 ) -> LeaseQuerySet:
     """Return a queryset of the given jobs whose unexpired lease belongs to this worker and attempt.
@@ -26,7 +26,7 @@ def held(
     ``held_leases(...).update(...)`` is the fenced write. Its row count says how many jobs passed the fence.
     """
     leases: LeaseQuerySet = Lease.objects.using(using)
-    return leases.of(job_ids).held_by(worker, attempt).live(clock.instant(using, now))
+    return leases.of(job_ids).held_by(worker, attempt).live(clock.current_time(using, now))
 
 
 #: The same guard as SQL, for a batch: ``j`` is the job's row, and ``v`` holds the values sent for that job.
@@ -41,12 +41,12 @@ GUARD = f"""
 """
 
 
-def guard_of_one(instant: str) -> str:
+def single_job_guard_sql(instant: str) -> str:
     """Return ``GUARD`` for one job, with the parameters ``id`` and ``attempt``. Works on every database."""
     return GUARD.format(instant=instant).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
 
 
-def still_held(
+def find_still_held(
     keys: Collection[AttemptKey], worker: str, *, using: str, now: datetime | None = None
 ) -> set[AttemptKey]:
     """Return the attempts that still hold an unexpired lease. Reads committed rows, and takes no locks.
@@ -58,7 +58,7 @@ def still_held(
     rows = (
         leases.of([key.job_id for key in keys])
         .held_by(worker)
-        .live(clock.instant(using, now))
+        .live(clock.current_time(using, now))
         .values_list("pk", "attempt")
     )
     return {AttemptKey(*row) for row in rows} & set(keys)

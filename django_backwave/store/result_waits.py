@@ -14,16 +14,16 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.database.transactions import is_pooled
+from django_backwave.store.database.locking import skip_locked, write_transaction
+from django_backwave.store.database.transactions import is_behind_pooler
 
 #: The maximum number of listening connections per process. Further ``wait()`` calls poll instead.
-MOST_LISTENERS = 8
+MAX_LISTENERS = 8
 
-CONNECT_TIMEOUT = 5
+CONNECT_TIMEOUT_SECONDS = 5
 
 
-class Newest(NamedTuple):
+class LatestGeneration(NamedTuple):
     """The latest generation of a key. ``settled_as`` is its final state, set once its job is pruned."""
 
     job_id: UUID
@@ -33,47 +33,47 @@ class Newest(NamedTuple):
     settled_as: JobState | None
 
 
-def is_hidden(using: str) -> bool:
+def is_hidden_from_workers(using: str) -> bool:
     """Whether this connection is inside a test's transaction, so that no worker can see its writes."""
     return connections[using].in_atomic_block
 
 
-def stand(job_id: UUID, *, using: str) -> JobState | None:
+def read_state(job_id: UUID, *, using: str) -> JobState | None:
     """Return a job's state, or None if the job doesn't exist. This is one read by primary key.
 
     If the connection was lost since its last use, reconnects and retries once. Other errors propagate.
     """
     try:
-        return _stand(job_id, using)
+        return _select_state(job_id, using)
     except (OperationalError, InterfaceError):
         connection = connections[using]
         if connection.connection is None or connection.in_atomic_block or connection.is_usable():
             raise
         connection.close()
-    return _stand(job_id, using)
+    return _select_state(job_id, using)
 
 
-def _stand(job_id: UUID, using: str) -> JobState | None:
+def _select_state(job_id: UUID, using: str) -> JobState | None:
     states = Job.objects.using(using).filter(pk=job_id).values_list("state", flat=True)
     return next(map(JobState, states), None)
 
 
-def newest(queue: str, key: str, *, using: str) -> Newest | None:
+def read_latest_generation(queue: str, key: str, *, using: str) -> LatestGeneration | None:
     """Return the latest generation of a key, or None if the key has expired or has never existed."""
     row = Key.objects.using(using).filter(pk=Key.id_of(queue, key)).first()
     if row is None:
         return None
     schemas = Job.objects.using(using).filter(pk=row.job_id).values_list("schema", flat=True)
     settled_as = None if row.settled_as is None else JobState(row.settled_as)
-    return Newest(row.job_id, row.name, row.generation, next(iter(schemas), None), settled_as)
+    return LatestGeneration(row.job_id, row.name, row.generation, next(iter(schemas), None), settled_as)
 
 
-def mark(job_id: UUID, *, using: str) -> bool:
+def mark_awaited(job_id: UUID, *, using: str) -> bool:
     """Mark a job as awaited, and return whether its end will send a notification.
 
     Never blocks. Returns False if the job has already ended, or if another transaction has locked its row.
     """
-    with writing(using):
+    with write_transaction(using):
         jobs = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED)
         unlocked = skip_locked(jobs, using=using).values_list("awaited", flat=True)
         for awaited in unlocked:
@@ -83,25 +83,28 @@ def mark(job_id: UUID, *, using: str) -> bool:
     return False
 
 
-_free_listeners = threading.BoundedSemaphore(MOST_LISTENERS)
+_free_listeners = threading.BoundedSemaphore(MAX_LISTENERS)
 
 
 class EndListener:
     """Listens on a dedicated connection for notifications that awaited jobs have ended."""
 
     @classmethod
-    def lent(cls, alias: str) -> EndListener | None:
+    def try_open(cls, alias: str) -> EndListener | None:
         """Open a listener, or return None if the process already has ``MAX_LISTENERS`` of them.
 
         Connection errors propagate.
         """
         if not _free_listeners.acquire(blocking=False):
             return None
-        connection = _own_connection(alias)
+        connection = _dedicated_connection(alias)
         try:
-            if is_pooled(connection):  # the LISTEN would stay on a session that other clients reuse
+            if is_behind_pooler(connection):  # the LISTEN would stay on a session that other clients reuse
                 raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
-            return cls(connection, notify.Subscription(alias, channels=[notify.ENDED], connection=connection))
+            return cls(
+                connection,
+                notify.Subscription(alias, channels=[notify.JOB_ENDED_CHANNEL], connection=connection),
+            )
         except BaseException:
             connection.close()
             _free_listeners.release()
@@ -117,9 +120,9 @@ class EndListener:
         """Return the socket's file descriptor, which becomes readable when a notification may have come."""
         return self._descriptor
 
-    def hears_of(self, job_id: UUID) -> bool:
+    def has_received_end(self, job_id: UUID) -> bool:
         """Whether the job's end has been notified. Never blocks. Raises if the connection is lost."""
-        return str(job_id) in self._subscription.heard()
+        return str(job_id) in self._subscription.read_payloads()
 
     def wait_for(self, job_id: UUID, seconds: float) -> None:
         """Wait up to ``seconds`` for a notification of the job's end. Raises if the connection is lost."""
@@ -127,7 +130,7 @@ class EndListener:
         with selectors.DefaultSelector() as selector:
             selector.register(self, selectors.EVENT_READ)
             while (left := end - clock.monotonic()) > 0:
-                if selector.select(left) and self.hears_of(job_id):
+                if selector.select(left) and self.has_received_end(job_id):
                     return
 
     def close(self) -> None:
@@ -138,11 +141,11 @@ class EndListener:
             _free_listeners.release()
 
 
-def _own_connection(alias: str) -> BaseDatabaseWrapper:
+def _dedicated_connection(alias: str) -> BaseDatabaseWrapper:
     """Return a new connection that is separate from the thread's own, unpooled, and without an age limit."""
     connection = connections[alias].copy()
     settings: dict[str, Any] = connection.settings_dict
     settings |= {"AUTOCOMMIT": True, "CONN_MAX_AGE": None}
     settings["OPTIONS"].pop("pool", None)
-    settings["OPTIONS"].setdefault("connect_timeout", CONNECT_TIMEOUT)
+    settings["OPTIONS"].setdefault("connect_timeout", CONNECT_TIMEOUT_SECONDS)
     return connection

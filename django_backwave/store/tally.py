@@ -8,42 +8,56 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_backwave.core.tally import DIFFERENT, KEPT, SAME, Kind, Span, Sums, bounded, minute_of, summed
+from django_backwave.core.tally import (
+    DIFFERENT,
+    RETENTION_MINUTES,
+    SAME,
+    Span,
+    Sums,
+    TallyKey,
+    limit_cardinality,
+    minute_of,
+    sum_by_key,
+)
 from django_backwave.models import Tally
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import lock_wait, skip_locked, writing
+from django_backwave.store.database.locking import limit_lock_wait, skip_locked, write_transaction
 
 LOCK_ROW = UUID(int=1)
 
 #: How long to wait for a row that another transaction has locked.
-LOCK_WAIT = 0.5
+LOCK_WAIT_SECONDS = 0.5
 
 #: The maximum number of rows that one roll-up moves, and that it deletes per span.
-SLICE = 5_000
+ROLL_UP_BATCH_SIZE = 5_000
 
 #: Higher counts, which only a manual edit can cause, are capped. An overflowing sum would stop every roll-up.
-MOST = 2**53
+MAX_COUNT = 2**53
 
-_NUMBERS = ("count", "seconds", "waited")
+_SUM_COLUMNS = ("count", "seconds", "waited")
 
 
 class TallyLocked(Exception):
     """Another process holds the tally's lock, so nothing was written."""
 
 
-def add(sums: Sums, *, using: str) -> None:
+def add_counts(sums: Sums, *, using: str) -> None:
     """Add sums to the per-minute rows that are not rolled up yet, atomically. Raises TallyLocked."""
-    with _locked(using):
+    with _hold_writer_lock(using):
         rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
-        _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
+        _insert_or_increment(
+            Span.FRESH, limit_cardinality(sums, rows.values_list("name", "queue", "error").distinct()), using
+        )
 
 
-def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
+def count_broker_copies(queue: str, *, same: int, different: int, using: str) -> None:
     """Count a broker queue's duplicate messages. Needs no lock, because roll-ups don't move these rows."""
     counts = {SAME: same, DIFFERENT: different}
-    sums: Sums = {Kind(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count}
-    with writing(using):
-        _add(Span.COPIES, sums, using)
+    sums: Sums = {
+        TallyKey(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count
+    }
+    with write_transaction(using):
+        _insert_or_increment(Span.COPIES, sums, using)
 
 
 def roll_up(*, using: str) -> None:
@@ -56,43 +70,45 @@ def roll_up(*, using: str) -> None:
     finished = rows.filter(span=Span.FRESH).exclude(minute=minute).readable()
     if not finished.exists():
         return
-    with _locked(using):
-        moved = list(finished.values_list("pk", *Kind._fields, *_NUMBERS)[:SLICE])
+    with _hold_writer_lock(using):
+        moved = list(finished.values_list("pk", *TallyKey._fields, *_SUM_COLUMNS)[:ROLL_UP_BATCH_SIZE])
         for span in (Span.MINUTE, Span.HOUR, Span.EVER):
-            _add(span, summed((Kind(*row[1:-3]).within(span), row[-3:]) for row in moved), using)
+            _insert_or_increment(
+                span, sum_by_key((TallyKey(*row[1:-3]).rolled_up_to(span), row[-3:]) for row in moved), using
+            )
         gone = [row[0] for row in moved]
-        for span, kept in KEPT.items():
+        for span, kept in RETENTION_MINUTES.items():
             ids = rows.filter(span=span).only("pk").readable().values_list("pk", flat=True)
-            gone += ids.filter(minute__lt=minute - kept)[:SLICE]
-            gone += ids.filter(minute__gt=minute + 1)[:SLICE]  # the clock has gone back
+            gone += ids.filter(minute__lt=minute - kept)[:ROLL_UP_BATCH_SIZE]
+            gone += ids.filter(minute__gt=minute + 1)[:ROLL_UP_BATCH_SIZE]  # the clock has gone back
         for batch in batched(gone, 500):
             rows.filter(pk__in=batch)._raw_delete(using)
 
 
 @contextmanager
-def _locked(using: str) -> Iterator[None]:
+def _hold_writer_lock(using: str) -> Iterator[None]:
     lock_row = Tally.objects.using(using).filter(pk=LOCK_ROW)
     if not lock_row.exists():
         lock_row.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
-    with writing(using), lock_wait(LOCK_WAIT, using):
+    with write_transaction(using), limit_lock_wait(LOCK_WAIT_SECONDS, using):
         if not skip_locked(lock_row, using=using).values_list("pk"):
             raise TallyLocked
         yield
 
 
-def _add(span: Span, sums: Sums, using: str) -> None:
+def _insert_or_increment(span: Span, sums: Sums, using: str) -> None:
     """Insert rows, or add to the existing ones. Django's upsert can only replace values."""
     connection = connections[using]
     quote = connection.ops.quote_name
-    table, columns = quote(Tally._meta.db_table), ("id", "span", *Kind._fields, *_NUMBERS)
+    table, columns = quote(Tally._meta.db_table), ("id", "span", *TallyKey._fields, *_SUM_COLUMNS)
     conflict, new = "ON CONFLICT (id) DO UPDATE SET", "excluded.{}"
     if connection.vendor == "mysql":
         conflict, new = "ON DUPLICATE KEY UPDATE", "VALUES({})"
-    old = {name: f"{table}.{quote(name)}" for name in _NUMBERS}
-    old["count"] = f"CASE WHEN {old['count']} > {MOST} THEN {MOST} ELSE {old['count']} END"
-    adding = ", ".join(f"{quote(name)} = {old[name]} + {new.format(quote(name))}" for name in _NUMBERS)
+    old = {name: f"{table}.{quote(name)}" for name in _SUM_COLUMNS}
+    old["count"] = f"CASE WHEN {old['count']} > {MAX_COUNT} THEN {MAX_COUNT} ELSE {old['count']} END"
+    adding = ", ".join(f"{quote(name)} = {old[name]} + {new.format(quote(name))}" for name in _SUM_COLUMNS)
     rows = (
-        (_id(span, kind), span.value, *kind, min(count, MOST), *times)
+        (_row_id(span, kind), span.value, *kind, min(count, MAX_COUNT), *times)
         for kind, (count, *times) in sums.items()
     )
     with connection.cursor() as cursor:
@@ -104,6 +120,6 @@ def _add(span: Span, sums: Sums, using: str) -> None:
             )
 
 
-def _id(span: Span, kind: Kind) -> str:
+def _row_id(span: Span, kind: TallyKey) -> str:
     digest = blake2b("\0".join(map(str, (span.value, *kind))).encode(), digest_size=16).digest()
     return UUID(bytes=digest, version=4).hex  # MariaDB refuses some values without a version

@@ -15,7 +15,7 @@ _TCP_INFO = struct.Struct("=2xB53xI")
 _FAILED_RETRANSMISSIONS = 3
 
 
-class Stat(NamedTuple):
+class ProcessStat(NamedTuple):
     """Some fields of ``/proc/PID/stat``."""
 
     is_dead: bool  # refers to the main thread only; other threads may still run
@@ -25,7 +25,7 @@ class Stat(NamedTuple):
     started: int  # clock ticks since the boot
 
     @classmethod
-    def of(cls, pid: int) -> Self:
+    def read(cls, pid: int) -> Self:
         """Read the fields for a process. Raises OSError."""
         return cls.parse(Path(f"/proc/{pid}/stat").read_bytes())
 
@@ -36,7 +36,7 @@ class Stat(NamedTuple):
         return cls(fields[0] in (b"Z", b"X"), *(int(fields[each]) for each in (1, 2, 17, 19)))
 
 
-class Life:
+class ProcessWatch:
     """Tells whether a process has exited. Its ``stat`` file stays open, so a reused pid can't mislead."""
 
     def __init__(self, pid: int) -> None:
@@ -45,12 +45,12 @@ class Life:
             self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether all threads of the process have ended."""
         if self._stat is None:
             return True
         try:
-            stat = Stat.parse(os.pread(self._stat, 1024, 0))
+            stat = ProcessStat.parse(os.pread(self._stat, 1024, 0))
         except (FileNotFoundError, ProcessLookupError):
             return True
         return stat.is_dead and stat.threads <= 1
@@ -62,7 +62,7 @@ class Life:
             self._stat = None
 
 
-def is_caught(number: int) -> bool:
+def has_signal_handler(number: int) -> bool:
     """Whether this process has a handler for a signal, even one that C code has set."""
     with suppress(OSError, IndexError):
         mask = Path("/proc/self/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
@@ -104,7 +104,7 @@ def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
     return False
 
 
-def signal_when_cut(tether: int, pid: int, number: int) -> None:
+def signal_on_pipe_close(tether: int, pid: int, number: int) -> None:
     """Make Linux signal a process when the other end of the pipe ``tether`` closes, as when its owner dies.
 
     A negative ``pid`` names a process group.

@@ -18,18 +18,25 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
-from django_backwave.system.linux import Stat, is_caught, is_unacknowledged, keep_alive, signal_when_cut
-from django_backwave.system.posix_subprocesses import STACK_SIGNAL, UNWIND_SIGNAL, Programs
+from django_backwave.system.linux import (
+    ProcessStat,
+    has_signal_handler,
+    is_unacknowledged,
+    keep_alive,
+    signal_on_pipe_close,
+)
+from django_backwave.system.posix_subprocesses import STACK_SIGNAL, UNWIND_SIGNAL, RunnerSubprocesses
 
 __all__ = [
-    "CAN_BATCH",
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
+    "SUPPORTS_RUNNER_BATCHES",
     "UNWIND_SIGNAL",
     "USER_SIGNALS",
-    "Programs",
+    "RunnerSubprocesses",
     "SocketPair",
+    "anonymous_file",
     "at_fork",
     "become_runner",
     "block_signals",
@@ -38,42 +45,41 @@ __all__ = [
     "children_of",
     "describe_exit",
     "descriptor_of",
-    "die_with_programs",
-    "die_with_stack",
+    "duplicate_socket",
     "environment_at_start",
+    "forward_stop",
     "handle_of",
     "has_default_action",
-    "hear_stop",
-    "in_shell",
     "inherited_socket",
-    "interrupting",
+    "interrupt_after",
     "is_orphan",
     "is_running",
     "is_unacknowledged",
     "keep_alive",
-    "keep_from_children",
     "kill",
-    "nameless_file",
-    "pass_on_stop",
+    "kill_self_and_subprocesses",
+    "listen_for_stop",
+    "make_non_inheritable",
     "pending_signals",
-    "private_of",
-    "quoted",
-    "read",
+    "private_bytes_of",
     "read_at",
-    "resident",
-    "resident_of",
+    "read_socket",
+    "register_stack_dump_signal",
+    "resident_bytes",
+    "resident_bytes_of",
     "set_signal_mask",
+    "shell_command",
+    "shell_quote",
+    "socket_waiter",
     "split_command",
-    "start",
-    "start_tied",
+    "start_process",
+    "start_tied_process",
     "stop_timers",
     "strftime",
     "terminate",
-    "twin_socket",
+    "unsupported_python_reason",
     "unused_timers",
-    "waiter",
-    "why_no_workers",
-    "write_at_once",
+    "write_nonblocking",
 ]
 
 #: The signals that ask for a clean stop.
@@ -86,11 +92,11 @@ OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGHUP, signal.SIGQUIT)
 USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 
 #: Whether a worker and its runner can both read from one socket, which a batch needs for its permits.
-CAN_BATCH: bool = True
+SUPPORTS_RUNNER_BATCHES: bool = True
 
 
 #: The CPU time between two calls of the function given to ``interrupt_after``.
-INTERRUPT_EVERY = 0.25
+INTERRUPT_CPU_SECONDS = 0.25
 
 _ENVIRONMENT = Path("/proc/self/environ")
 _STATM = "/proc/self/statm"
@@ -98,7 +104,7 @@ _STATM = "/proc/self/statm"
 at_fork = os.register_at_fork
 
 
-def why_no_workers() -> str | None:
+def unsupported_python_reason() -> str | None:
     """Return why this Python can't run a worker, or None if it can."""
     return None
 
@@ -130,17 +136,17 @@ def split_command(text: str) -> list[str]:
     return shlex.split(text)
 
 
-def quoted(word: str) -> str:
+def shell_quote(word: str) -> str:
     """Quote an argument for this system's shell."""
     return shlex.quote(word)
 
 
-def in_shell(text: str) -> str:
+def shell_command(text: str) -> str:
     """Return a command line that runs ``text`` in a shell."""
     return f"sh -c {shlex.quote(text)}"
 
 
-def start(
+def start_process(
     command: Sequence[str],
     environment: Mapping[str, str],
     *,
@@ -152,12 +158,12 @@ def start(
     return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
 
 
-def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
+def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a subprocess that is terminated if this process dies (except on macOS). Raises OSError."""
     tether, _ = os.pipe()  # the write end stays open until this process exits
     try:
         process = subprocess.Popen(command, pass_fds=[tether])  # noqa: S603
-        signal_when_cut(tether, process.pid, signal.SIGTERM)
+        signal_on_pipe_close(tether, process.pid, signal.SIGTERM)
     finally:
         os.close(tether)
     return process
@@ -180,7 +186,7 @@ def is_orphan(parent: int) -> bool:
 def is_running(pid: int) -> bool:
     """Whether a process that ``children_of`` has returned is still running."""
     with suppress(OSError):
-        return not Stat.of(pid).is_dead
+        return not ProcessStat.read(pid).is_dead
     return False
 
 
@@ -191,12 +197,12 @@ def children_of(pid: int) -> set[int]:
     return set()
 
 
-def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
+def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
     """Make a child stop along with this process. ``was_signalled``: a stop signal has caused the stop."""
     process.terminate()
 
 
-def hear_stop() -> None:
+def listen_for_stop() -> None:
     """In a child, make ``forward_stop`` arrive as SIGTERM. On POSIX that needs no setup."""
 
 
@@ -212,7 +218,7 @@ def kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def die_with_programs() -> None:
+def kill_self_and_subprocesses() -> None:
     """Kill this runner and the subprocesses that it has started."""
     os.killpg(os.getpid(), signal.SIGKILL)
 
@@ -249,13 +255,13 @@ def inherited_socket(handle: int) -> socket.socket:
     return socket.socket(fileno=handle)
 
 
-def twin_socket(handle: int) -> socket.socket:
+def duplicate_socket(handle: int) -> socket.socket:
     """Return a second handle for a socket that a library owns."""
     # Without the flag, ``setdefaulttimeout`` would make Python switch the socket to non-blocking.
     return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=os.dup(handle))
 
 
-def nameless_file() -> IO[bytes]:
+def anonymous_file() -> IO[bytes]:
     """Return an empty temporary file that is deleted when all processes have closed it."""
     if hasattr(os, "memfd_create"):  # preferred, because a container may have no writable directory
         return open(os.memfd_create("backwave"), "r+b", buffering=0)
@@ -272,7 +278,7 @@ def descriptor_of(handle: int) -> int:
     return handle
 
 
-def keep_from_children(handle: int) -> None:
+def make_non_inheritable(handle: int) -> None:
     """Prevent this process's subprocesses from inheriting a file that it has inherited itself."""
     os.set_inheritable(handle, False)
 
@@ -282,19 +288,19 @@ def read_at(descriptor: int, most: int, position: int) -> bytes:
     return os.pread(descriptor, most, position)
 
 
-def waiter(end: socket.socket) -> Callable[[float | None], object]:
+def socket_waiter(end: socket.socket) -> Callable[[float | None], object]:
     """Return a function that waits for the socket with a timeout, and returns whether it is readable."""
     readable = select.poll()  # select() fails for a descriptor above 1,023
     readable.register(end, select.POLLIN)
     return lambda seconds: readable.poll(None if seconds is None else seconds * 1000)
 
 
-def read(end: socket.socket, most: int) -> bytes:
+def read_socket(end: socket.socket, most: int) -> bytes:
     """Read from a socket that is readable."""
     return os.read(end.fileno(), most)
 
 
-def write_at_once(end: socket.socket, data: bytes) -> int:
+def write_nonblocking(end: socket.socket, data: bytes) -> int:
     """Write the bytes that fit, and return their count. Faster than ``send``, which polls for room first."""
     try:
         return os.write(end.fileno(), data)
@@ -307,7 +313,7 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 
 def has_default_action(number: int) -> bool:
     """Whether a signal is neither handled nor ignored. ``faulthandler.register`` is only seen on Linux."""
-    return signal.getsignal(number) is signal.SIG_DFL and not is_caught(number)
+    return signal.getsignal(number) is signal.SIG_DFL and not has_signal_handler(number)
 
 
 def catch_without_effect(number: int) -> None:
@@ -345,7 +351,7 @@ def stop_timers(timers: Iterable[int]) -> None:
         signal.setitimer(timer, 0)
 
 
-def die_with_stack(stack: int) -> None:
+def register_stack_dump_signal(stack: int) -> None:
     """Make ``STACK_SIGNAL`` write the stack to the file descriptor ``stack``, and then end the process.
 
     The process must end because the signal interrupts system calls, which C code in the job's handler could
@@ -358,7 +364,7 @@ def die_with_stack(stack: int) -> None:
 
 
 @contextmanager
-def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
+def interrupt_after(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
     """Call ``interrupt`` in the main thread after ``after`` seconds, even if the block is busy or waiting.
 
     The function may also be called at other times. This uses SIGUSR1, as Celery does, so that the block can
@@ -369,7 +375,7 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
     before = {number: signal.signal(number, interrupt) for number in (signal.SIGUSR1, signal.SIGVTALRM)}
     # The timer's thread can't run while the block holds the GIL, as in a slow regular expression. Such code
     # uses CPU time, so a CPU timer calls the function too.
-    profiler = signal.setitimer(signal.ITIMER_VIRTUAL, INTERRUPT_EVERY, INTERRUPT_EVERY)
+    profiler = signal.setitimer(signal.ITIMER_VIRTUAL, INTERRUPT_CPU_SECONDS, INTERRUPT_CPU_SECONDS)
     timer.start()
     try:
         yield
@@ -384,24 +390,24 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
 # Memory.
 
 
-def resident() -> int:
+def resident_bytes() -> int:
     """Return this process's resident memory in bytes. On macOS, return the peak instead."""
     try:
-        return _resident(_STATM)
+        return _read_resident_bytes(_STATM)
     except OSError:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak if sys.platform == "darwin" else peak * 1024
 
 
-def resident_of(pid: int) -> int:
+def resident_bytes_of(pid: int) -> int:
     """Return another process's resident memory in bytes. Return 0 if it has exited, or outside Linux."""
     try:
-        return _resident(f"/proc/{pid}/statm")
+        return _read_resident_bytes(f"/proc/{pid}/statm")
     except OSError:
         return 0
 
 
-def private_of(pid: int) -> int:
+def private_bytes_of(pid: int) -> int:
     """Return another process's resident memory that is not shared, in bytes. This takes milliseconds."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as file:
@@ -410,6 +416,6 @@ def private_of(pid: int) -> int:
         return 0
 
 
-def _resident(statm: str) -> int:
+def _read_resident_bytes(statm: str) -> int:
     with open(statm) as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from django_backwave.system.linux import Stat, signal_when_cut
+from django_backwave.system.linux import ProcessStat, signal_on_pipe_close
 
 #: This signal makes a runner write its stack and die. A job's handler that caught it would keep running, so a
 #: rarely used real-time signal is chosen where the system has one.
@@ -23,7 +23,7 @@ STACK_SIGNAL: int | None = signal.SIGRTMIN + 9 if sys.platform == "linux" else s
 UNWIND_SIGNAL: int | None = signal.SIGRTMIN + 10 if sys.platform == "linux" else None
 
 
-class Programs:
+class RunnerSubprocesses:
     """The other processes in a runner's session. Some leave its process group, as timeout(1) does.
 
     macOS can't list them. There, only ``kill_with_runner`` works, and only for the runner's own group.
@@ -36,17 +36,17 @@ class Programs:
         guard thread also kills the group, but it can't run while a handler holds the GIL.
         """
         self._runner = runner
-        signal_when_cut(tether, -runner, signal.SIGKILL)
+        signal_on_pipe_close(tether, -runner, signal.SIGKILL)
 
     def pids(self) -> set[int]:
         """Return the subprocesses' ids, including descendants that have left the session."""
-        return _with_descendants(_session(self._runner)) - {self._runner}
+        return _with_descendants(_session_pids(self._runner)) - {self._runner}
 
     def any_started(self, *, since: float) -> bool:
         """Whether a running subprocess was started after ``since``, a value of ``time.monotonic``."""
-        for pid in _session(self._runner) - {self._runner}:
+        for pid in _session_pids(self._runner) - {self._runner}:
             with suppress(OSError):
-                stat = Stat.of(pid)
+                stat = ProcessStat.read(pid)
                 born = (stat.started + 1) / os.sysconf("SC_CLK_TCK")
                 # The clocks are read in this order so that a pause between the reads can't hide a subprocess.
                 ahead = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
@@ -56,11 +56,11 @@ class Programs:
 
     def kill(self) -> None:
         """Kill the subprocesses, but not the runner."""
-        frozen = _freeze(self._runner)
+        frozen = _suspend_session(self._runner)
         for group in _groups_before_their_parents(frozen):
             if group != self._runner:
                 _signal_group(group, signal.SIGKILL)
-        _send(signal.SIGKILL, frozen)
+        _signal_each(signal.SIGKILL, frozen)
 
     def kill_with_runner(self, wait: Callable[[], object]) -> None:
         """Kill the subprocesses and the runner. ``wait`` must block until the runner has exited."""
@@ -80,7 +80,7 @@ class Programs:
         """Send the runner a final signal through ``send``, without letting any subprocess see it react."""
         if number == STACK_SIGNAL:
             # Subprocesses in the runner's own group stay suspended when it dies. Other groups would resume.
-            groups = _groups_before_their_parents(_freeze(self._runner))
+            groups = _groups_before_their_parents(_suspend_session(self._runner))
             if all(group == self._runner for group in groups):
                 send(number)
                 return
@@ -98,12 +98,12 @@ def _signal_group(group: int, number: signal.Signals) -> None:
         os.killpg(group, number)
 
 
-def _freeze(runner: int) -> set[int]:
+def _suspend_session(runner: int) -> set[int]:
     frozen: set[int] = set()
     for _ in range(10):  # repeat, because a process may have forked meanwhile
-        if not (found := _session(runner) - frozen - {runner}):
+        if not (found := _session_pids(runner) - frozen - {runner}):
             break
-        _send(signal.SIGSTOP, found)
+        _signal_each(signal.SIGSTOP, found)
         frozen |= found
     return frozen
 
@@ -113,7 +113,7 @@ def _groups_before_their_parents(pids: set[int]) -> list[int]:
     started_by: dict[int, int] = {}
     for pid in pids:
         with suppress(OSError):
-            stat = Stat.of(pid)
+            stat = ProcessStat.read(pid)
             groups.add(stat.group)
             if stat.parent in pids and (above := os.getpgid(stat.parent)) != stat.group:
                 started_by[stat.group] = above
@@ -128,7 +128,7 @@ def _groups_before_their_parents(pids: set[int]) -> list[int]:
     return sorted(groups, key=depth, reverse=True)
 
 
-def _send(number: signal.Signals, pids: set[int]) -> None:
+def _signal_each(number: signal.Signals, pids: set[int]) -> None:
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
@@ -145,7 +145,7 @@ def _with_descendants(pids: set[int]) -> set[int]:
     return found
 
 
-def _session(leader: int) -> set[int]:
+def _session_pids(leader: int) -> set[int]:
     """Return the processes of a session. Only Linux lists them."""
     found = set()
     with suppress(OSError):

@@ -21,17 +21,25 @@ from datetime import datetime
 from functools import cache
 from typing import IO, Any
 
-from django_backwave.system.windows_subprocesses import TICK, Life, Memory, Programs, StopEvent, kill
+from django_backwave.system.windows_subprocesses import (
+    CLOCK_TICK_SECONDS,
+    MemoryCounters,
+    ProcessWatch,
+    RunnerSubprocesses,
+    StopEvent,
+    kill,
+)
 
 __all__ = [
-    "CAN_BATCH",
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
+    "SUPPORTS_RUNNER_BATCHES",
     "UNWIND_SIGNAL",
     "USER_SIGNALS",
-    "Programs",
+    "RunnerSubprocesses",
     "SocketPair",
+    "anonymous_file",
     "at_fork",
     "become_runner",
     "block_signals",
@@ -40,42 +48,41 @@ __all__ = [
     "children_of",
     "describe_exit",
     "descriptor_of",
-    "die_with_programs",
-    "die_with_stack",
+    "duplicate_socket",
     "environment_at_start",
+    "forward_stop",
     "handle_of",
     "has_default_action",
-    "hear_stop",
-    "in_shell",
     "inherited_socket",
-    "interrupting",
+    "interrupt_after",
     "is_orphan",
     "is_running",
     "is_unacknowledged",
     "keep_alive",
-    "keep_from_children",
     "kill",
-    "nameless_file",
-    "pass_on_stop",
+    "kill_self_and_subprocesses",
+    "listen_for_stop",
+    "make_non_inheritable",
     "pending_signals",
-    "private_of",
-    "quoted",
-    "read",
+    "private_bytes_of",
     "read_at",
-    "resident",
-    "resident_of",
+    "read_socket",
+    "register_stack_dump_signal",
+    "resident_bytes",
+    "resident_bytes_of",
     "set_signal_mask",
+    "shell_command",
+    "shell_quote",
+    "socket_waiter",
     "split_command",
-    "start",
-    "start_tied",
+    "start_process",
+    "start_tied_process",
     "stop_timers",
     "strftime",
     "terminate",
-    "twin_socket",
+    "unsupported_python_reason",
     "unused_timers",
-    "waiter",
-    "why_no_workers",
-    "write_at_once",
+    "write_nonblocking",
 ]
 
 #: Ctrl-C and Ctrl-Break. SIGTERM can only come from this process.
@@ -85,22 +92,22 @@ OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = ()
 USER_SIGNALS: tuple[signal.Signals, ...] = ()
 STACK_SIGNAL: int | None = None
 UNWIND_SIGNAL: int | None = None
-CAN_BATCH: bool = False
+SUPPORTS_RUNNER_BATCHES: bool = False
 
 #: Exit codes from this value upwards mean that the process died of a system exception.
-_CRASHED = 0xC0000000
+_FIRST_CRASH_CODE = 0xC0000000
 
 #: The job objects that ``start_tied_process`` has created, by the id of the started process.
-_tied: dict[int, Programs] = {}
+_job_objects: dict[int, RunnerSubprocesses] = {}
 
-_watched = cache(Life)
+_cached_process_watch = cache(ProcessWatch)
 
 
 def at_fork(**_: Callable[[], object]) -> None:
     """Do nothing: there are no forks."""
 
 
-def why_no_workers() -> str | None:
+def unsupported_python_reason() -> str | None:
     """Require a 64-bit Python 3.13 or newer.
 
     In older versions the clock ticks only every 16 ms, and a worker tells a runner's jobs apart by time.
@@ -139,17 +146,17 @@ def split_command(text: str) -> list[str]:
     return list(words)
 
 
-def quoted(word: str) -> str:
+def shell_quote(word: str) -> str:
     """Quote an argument with double quotes, the only kind that ``cmd`` knows."""
     return word if re.fullmatch(r"[\w.-]+", word) else f'"{word}"'
 
 
-def in_shell(text: str) -> str:
+def shell_command(text: str) -> str:
     """Return a command line that runs ``text`` in ``cmd``, which every Windows has."""
     return f"cmd /c {shlex.quote(text)}"
 
 
-def start(
+def start_process(
     command: Sequence[str],
     environment: Mapping[str, str],
     *,
@@ -178,20 +185,20 @@ def start(
         )
     finally:
         for handle in handles:
-            keep_from_children(handle)
+            make_non_inheritable(handle)
 
 
-def start_tied(command: Sequence[str]) -> subprocess.Popen[bytes]:
+def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a subprocess in a job object, which kills it and its descendants when this process exits."""
-    process = start(command, os.environ)
+    process = start_process(command, os.environ)
     with suppress(OSError):  # the subprocess has already exited
-        _tied[process.pid] = Programs(process.pid)
+        _job_objects[process.pid] = RunnerSubprocesses(process.pid)
     return process
 
 
 def become_runner() -> None:
     """Make this process's exit kill its subprocesses, and suppress the dialog that would follow a crash."""
-    Programs(os.getpid())
+    RunnerSubprocesses(os.getpid())
     msvcrt.SetErrorMode(msvcrt.SEM_FAILCRITICALERRORS | msvcrt.SEM_NOGPFAULTERRORBOX)
 
 
@@ -203,23 +210,23 @@ def is_orphan(parent: int) -> bool:
 
     On Windows, ``getppid`` still returns a dead parent's id, and ``os.kill(pid, 0)`` would send Ctrl-C.
     """
-    return _watched(parent).is_over
+    return _cached_process_watch(parent).has_exited
 
 
 def is_running(pid: int) -> bool:
     """Whether a process still runs. Check the job objects first, because the pid may have been reused."""
-    if not any(pid in each.pids() for each in _tied.values()):
+    if not any(pid in each.pids() for each in _job_objects.values()):
         return False
-    with closing(Life(pid)) as life:
-        return not life.is_over
+    with closing(ProcessWatch(pid)) as life:
+        return not life.has_exited
 
 
 def children_of(pid: int) -> set[int]:
     """Return all descendants of a process from ``start_tied_process``, and none for any other process."""
-    return _tied[pid].pids() if pid in _tied else set()
+    return _job_objects[pid].pids() if pid in _job_objects else set()
 
 
-def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
+def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
     """Set the child's stop event, if it has called ``listen_for_stop``.
 
     Otherwise kill the child, unless Ctrl-C has caused the stop, which has reached the whole console already.
@@ -229,7 +236,7 @@ def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> No
         process.kill()
 
 
-def hear_stop() -> None:
+def listen_for_stop() -> None:
     """Start a thread that turns the stop event into SIGTERM. Windows can't signal a single other process."""
     event = StopEvent()
 
@@ -243,14 +250,14 @@ def hear_stop() -> None:
 terminate = kill
 
 
-def die_with_programs() -> None:
+def kill_self_and_subprocesses() -> None:
     """Kill this process. The job object from ``become_runner`` then kills the subprocesses."""
     kill(os.getpid())
 
 
 def describe_exit(code: int) -> str:
     """Describe an exit code. Crash codes are in hexadecimal, as in Windows' documentation."""
-    return f"crashed with code 0x{code:X}" if code >= _CRASHED else f"exited with code {code}"
+    return f"crashed with code 0x{code:X}" if code >= _FIRST_CRASH_CODE else f"exited with code {code}"
 
 
 # The files and sockets of a child.
@@ -285,7 +292,7 @@ def inherited_socket(handle: int) -> socket.socket:
     return end
 
 
-def twin_socket(handle: int) -> socket.socket:
+def duplicate_socket(handle: int) -> socket.socket:
     """Duplicate the handle."""
     return socket.socket(fileno=socket.dup(handle))
 
@@ -300,7 +307,7 @@ def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
     return False
 
 
-def nameless_file() -> IO[bytes]:
+def anonymous_file() -> IO[bytes]:
     """Return a temporary file, which Windows deletes when its last handle is closed."""
     return tempfile.TemporaryFile(buffering=0)
 
@@ -315,7 +322,7 @@ def descriptor_of(handle: int) -> int:
     return msvcrt.open_osfhandle(handle, os.O_RDWR | os.O_NOINHERIT)
 
 
-def keep_from_children(handle: int) -> None:
+def make_non_inheritable(handle: int) -> None:
     """Clear the handle's inheritance flag."""
     os.set_handle_inheritable(handle, False)
 
@@ -326,17 +333,17 @@ def read_at(descriptor: int, most: int, position: int) -> bytes:
     return os.read(descriptor, most)
 
 
-def waiter(end: socket.socket) -> Callable[[float | None], object]:
+def socket_waiter(end: socket.socket) -> Callable[[float | None], object]:
     """Wait with ``select``. Windows has no ``poll``, and its ``select`` accepts any socket number."""
     return lambda seconds: select.select([end], [], [], seconds)[0]
 
 
-def read(end: socket.socket, most: int) -> bytes:
+def read_socket(end: socket.socket, most: int) -> bytes:
     """Read with ``recv``, because a socket is not a file on Windows."""
     return end.recv(most)
 
 
-def write_at_once(end: socket.socket, data: bytes) -> int:
+def write_nonblocking(end: socket.socket, data: bytes) -> int:
     """Write nothing, so that the caller sends all the data with ``sendall``."""
     return 0
 
@@ -377,12 +384,12 @@ def stop_timers(timers: Iterable[int]) -> None:
     """Do nothing: Windows has no interval timers."""
 
 
-def die_with_stack(stack: int) -> None:
+def register_stack_dump_signal(stack: int) -> None:
     """Do nothing: on Windows, the runner's guard thread writes the stack."""
 
 
 @contextmanager
-def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
+def interrupt_after(interrupt: Callable[..., None], *, after: float) -> Iterator[None]:
     """Interrupt the block with SIGINT, the only signal that ends a ``sleep()`` on Windows.
 
     No signal interrupts a read from a socket or a wait for a lock.
@@ -402,7 +409,7 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
         elif callable(before):  # somebody has pressed Ctrl-C
             before(*arguments)
 
-    timer = threading.Timer(after + TICK, fire)
+    timer = threading.Timer(after + CLOCK_TICK_SECONDS, fire)
     timer.daemon = True
     before = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, handle)
@@ -418,17 +425,17 @@ def interrupting(interrupt: Callable[..., None], *, after: float) -> Iterator[No
 # Memory.
 
 
-def resident() -> int:
+def resident_bytes() -> int:
     """Return this process's working set."""
-    return resident_of(os.getpid())
+    return resident_bytes_of(os.getpid())
 
 
-def resident_of(pid: int) -> int:
+def resident_bytes_of(pid: int) -> int:
     """Return a process's working set."""
-    return int(Memory.of(pid).resident)
+    return int(MemoryCounters.read(pid).resident)
 
 
-def private_of(pid: int) -> int:
+def private_bytes_of(pid: int) -> int:
     """Return the smaller of resident and private bytes, as Windows' private bytes include paged-out ones."""
-    memory = Memory.of(pid)
+    memory = MemoryCounters.read(pid)
     return int(min(memory.resident, memory.private))

@@ -14,10 +14,10 @@ from ctypes import c_size_t, c_uint64, wintypes
 from typing import Self
 
 #: The exit code given to a killed process. It is the code that a POSIX shell shows for SIGKILL.
-KILLED = 137
+KILLED_EXIT_CODE = 137
 
 #: How long to wait for killed subprocesses to disappear.
-GONE_WITHIN = 5.0
+KILL_TIMEOUT_SECONDS = 5.0
 
 # Access rights to a process.
 _TERMINATE = 0x1
@@ -43,29 +43,29 @@ _SET_EVENT = 0x2
 _FOREVER = wintypes.DWORD(0xFFFFFFFF)
 
 #: Process start times and timers may be early by up to this much.
-TICK = 0.02
+CLOCK_TICK_SECONDS = 0.02
 
 #: Windows measures process times in units of 100 nanoseconds.
-_UNITS = 10_000_000
+_FILETIME_UNITS_PER_SECOND = 10_000_000
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.OpenProcess.restype = _kernel.CreateJobObjectW.restype = wintypes.HANDLE
 _kernel.OpenEventW.restype = _kernel.CreateEventW.restype = wintypes.HANDLE
 
 
-class _Limits(ctypes.Structure):
+class _JobObjectLimits(ctypes.Structure):
     """JOBOBJECT_EXTENDED_LIMIT_INFORMATION of a 64-bit system."""
 
     _fields_ = (("times", c_uint64 * 2), ("flags", wintypes.DWORD), ("others", c_uint64 * 15))
 
 
-class _Members(ctypes.Structure):
+class _JobObjectPids(ctypes.Structure):
     """JOBOBJECT_BASIC_PROCESS_ID_LIST."""
 
     _fields_ = (("assigned", wintypes.DWORD), ("listed", wintypes.DWORD), ("pids", c_size_t * 1024))
 
 
-class Memory(ctypes.Structure):
+class MemoryCounters(ctypes.Structure):
     """PROCESS_MEMORY_COUNTERS. The extended struct isn't used, because Wine leaves its extra field at 0."""
 
     _fields_ = (
@@ -78,24 +78,24 @@ class Memory(ctypes.Structure):
     )
 
     @classmethod
-    def of(cls, pid: int) -> Self:
+    def read(cls, pid: int) -> Self:
         """Return a process's counters, which are all zero if it has exited."""
         memory = cls()
-        with suppress(OSError), _opened(pid, _QUERY) as process:
+        with suppress(OSError), _process_handle(pid, _QUERY) as process:
             _kernel.K32GetProcessMemoryInfo(process, ctypes.byref(memory), ctypes.sizeof(memory))
         return memory
 
 
-class Life:
+class ProcessWatch:
     """Tells whether a process has exited. Its handle stays open, so that its pid can't be reused."""
 
     def __init__(self, pid: int) -> None:
         self._process: wintypes.HANDLE | None = None
         with suppress(OSError):
-            self._process = _open(pid, _SYNCHRONIZE)
+            self._process = _open_process(pid, _SYNCHRONIZE)
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the process has exited."""
         return self._process is None or _kernel.WaitForSingleObject(self._process, 0) == 0
 
@@ -106,26 +106,30 @@ class Life:
             self._process = None
 
 
-class Programs:
+class RunnerSubprocesses:
     """The other processes in a runner's job object. Windows kills them all when the object's owner exits."""
 
     def __init__(self, runner: int, tether: int = -1) -> None:
         """Make the job object. Raises OSError."""
         self._runner = runner
-        self._job: wintypes.HANDLE | None = wintypes.HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
-        limits = _Limits(flags=_KILL_ON_CLOSE | _BREAKAWAY_OK)
+        self._job: wintypes.HANDLE | None = wintypes.HANDLE(
+            _check_win32_result(_kernel.CreateJobObjectW(None, None))
+        )
+        limits = _JobObjectLimits(flags=_KILL_ON_CLOSE | _BREAKAWAY_OK)
         try:
             size = ctypes.sizeof(limits)
-            _checked(_kernel.SetInformationJobObject(self._job, _EXTENDED_LIMITS, ctypes.byref(limits), size))
-            with _opened(runner, _SET_QUOTA | _TERMINATE) as process:
-                _checked(_kernel.AssignProcessToJobObject(self._job, process))
+            _check_win32_result(
+                _kernel.SetInformationJobObject(self._job, _EXTENDED_LIMITS, ctypes.byref(limits), size)
+            )
+            with _process_handle(runner, _SET_QUOTA | _TERMINATE) as process:
+                _check_win32_result(_kernel.AssignProcessToJobObject(self._job, process))
         except OSError:
             self.close()
             raise
 
     def pids(self) -> set[int]:
         """Return the subprocesses' ids."""
-        found = _Members()
+        found = _JobObjectPids()
         if self._job is not None:  # given None, Windows would list the job object of this process
             size = ctypes.sizeof(found)
             _kernel.QueryInformationJobObject(self._job, _PROCESS_IDS, ctypes.byref(found), size, None)
@@ -135,17 +139,19 @@ class Programs:
         """Whether a subprocess was started after ``since``, a value of ``time.monotonic``."""
         now, born, other = c_uint64(), c_uint64(), c_uint64()
         _kernel.GetSystemTimeAsFileTime(ctypes.byref(now))
-        ahead = now.value / _UNITS - time.monotonic()
+        ahead = now.value / _FILETIME_UNITS_PER_SECOND - time.monotonic()
         for pid in self.pids():
-            with suppress(OSError), _opened(pid, _QUERY) as process:
-                _checked(_kernel.GetProcessTimes(process, *map(ctypes.byref, (born, other, other, other))))
-                if born.value / _UNITS + TICK >= since + ahead:
+            with suppress(OSError), _process_handle(pid, _QUERY) as process:
+                _check_win32_result(
+                    _kernel.GetProcessTimes(process, *map(ctypes.byref, (born, other, other, other)))
+                )
+                if born.value / _FILETIME_UNITS_PER_SECOND + CLOCK_TICK_SECONDS >= since + ahead:
                     return True
         return False
 
     def kill(self) -> None:
         """Kill the subprocesses, and wait until they are gone."""
-        end = time.monotonic() + GONE_WITHIN
+        end = time.monotonic() + KILL_TIMEOUT_SECONDS
         while (programs := self.pids()) and time.monotonic() < end:
             for pid in programs:
                 kill(pid)
@@ -153,7 +159,7 @@ class Programs:
 
     def kill_with_runner(self, wait: Callable[[], object]) -> None:
         """Kill the runner and its subprocesses by terminating the job object."""
-        _kernel.TerminateJobObject(self._job, KILLED)
+        _kernel.TerminateJobObject(self._job, KILLED_EXIT_CODE)
         self.kill()
         wait()
 
@@ -174,7 +180,7 @@ class StopEvent:
     def __init__(self) -> None:
         """Make the event. Raises OSError."""
         name = _STOP_EVENT.format(pid=os.getpid())
-        self._event = wintypes.HANDLE(_checked(_kernel.CreateEventW(None, True, False, name)))
+        self._event = wintypes.HANDLE(_check_win32_result(_kernel.CreateEventW(None, True, False, name)))
 
     def wait(self) -> None:
         """Block until the event is set."""
@@ -193,23 +199,23 @@ class StopEvent:
 
 def kill(pid: int) -> None:
     """Kill a process, unless it has already exited."""
-    with suppress(OSError), _opened(pid, _TERMINATE) as process:
-        _kernel.TerminateProcess(process, KILLED)
+    with suppress(OSError), _process_handle(pid, _TERMINATE) as process:
+        _kernel.TerminateProcess(process, KILLED_EXIT_CODE)
 
 
-def _checked(result: int | None) -> int:
+def _check_win32_result(result: int | None) -> int:
     if not result:
         raise ctypes.WinError(ctypes.get_last_error())
     return result
 
 
-def _open(pid: int, access: int) -> wintypes.HANDLE:
-    return wintypes.HANDLE(_checked(_kernel.OpenProcess(access, False, pid)))
+def _open_process(pid: int, access: int) -> wintypes.HANDLE:
+    return wintypes.HANDLE(_check_win32_result(_kernel.OpenProcess(access, False, pid)))
 
 
 @contextmanager
-def _opened(pid: int, access: int) -> Iterator[wintypes.HANDLE]:
-    handle = _open(pid, access)
+def _process_handle(pid: int, access: int) -> Iterator[wintypes.HANDLE]:
+    handle = _open_process(pid, access)
     try:
         yield handle
     finally:

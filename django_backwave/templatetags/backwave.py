@@ -7,7 +7,7 @@ from django.template.loader import render_to_string
 
 from django_backwave import shards
 from django_backwave.client import placement
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.views import progress
 
 register = template.Library()
@@ -17,9 +17,9 @@ register = template.Library()
 def backwave_overview(context: template.RequestContext) -> str:
     """Render the overview, or nothing for a user who may not see all jobs."""
     # Imported here, because Django also loads this module in projects without the admin.
-    from django_backwave.admin.overview.page import render
+    from django_backwave.admin.overview.page import render_overview
 
-    return render(context.request, nonce=context.get("csp_nonce"))
+    return render_overview(context.request, nonce=context.get("csp_nonce"))
 
 
 @register.simple_tag(takes_context=True)
@@ -31,14 +31,14 @@ def backwave_progress(context: template.Context, job: object, *, reload: bool = 
         job_id = UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
         raise ValueError(
-            f"backwave_progress takes a job's id, result or handle, got {shown(job)}. "
+            f"backwave_progress takes a job's id, result or handle, got {short_repr(job)}. "
             "Read a handle's string with JobHandle.loads() first."
         ) from None
-    shard = shards.known(placement.of_job(job_id, getattr(job, "database", None)))
+    shard = shards.alias_if_sharded(placement.find_job_database(job_id, getattr(job, "database", None)))
     values = {
         "id": job_id,
-        "url": progress.address(job_id, shard),
+        "url": progress.progress_url(job_id, shard),
         "reload": reload,
         "nonce": context.get("csp_nonce"),
     }
-    return render_to_string("django_backwave/progress.html", values | progress.standing(job_id, shard))
+    return render_to_string("django_backwave/progress.html", values | progress.read_progress(job_id, shard))

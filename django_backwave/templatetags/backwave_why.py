@@ -15,8 +15,8 @@ register = template.Library()
 def with_links(context: template.RequestContext, text: str, reason: Reason) -> SafeString:
     """Render a reason's text, with a link for each job that it names and that still exists."""
     # Imported here, because Django also loads this module in projects without the admin.
-    from django_backwave.admin.common.display import in_local_time
-    from django_backwave.admin.common.links import address, linked
+    from django_backwave.admin.common.display import localize_timestamps
+    from django_backwave.admin.common.links import admin_url, link_or_text
 
     request = context.request
     is_gone = (
@@ -25,6 +25,8 @@ def with_links(context: template.RequestContext, text: str, reason: Reason) -> S
     ids = {reason.values.get("child"), None if is_gone else reason.values.get("job")}
     if not request.user.has_perm("django_backwave.view_job"):
         ids = set()
-    parts = re.split(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})", in_local_time(text))
-    urls = (address("job_change", part, site=request.current_app) if part in ids else "" for part in parts)
-    return format_html_join("", "{}", ((linked(url, part),) for url, part in zip(urls, parts, strict=True)))
+    parts = re.split(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})", localize_timestamps(text))
+    urls = (admin_url("job_change", part, site=request.current_app) if part in ids else "" for part in parts)
+    return format_html_join(
+        "", "{}", ((link_or_text(url, part),) for url, part in zip(urls, parts, strict=True))
+    )

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from django_backwave.testing.runs import Run, RunError
     from django_backwave.testing.schedules import run_schedules
 
-_HOMES = {
+_MODULE_BY_NAME = {
     "Clock": "django_backwave.testing.clock",
     "Run": "django_backwave.testing.runs",
     "RunError": "django_backwave.testing.runs",
@@ -52,9 +52,9 @@ mistakes.in_tests = True
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_MODULE_BY_NAME[name]), name)
     globals()[name] = value
     return value
 

@@ -17,14 +17,14 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.logs import get_logger
-from django_backwave.store.database.open_transactions import IN_TEST
-from django_backwave.store.postgres.plan_cache import NO_SCANS
-from django_backwave.store.settle.atomic import LAST_BOUNDS
+from django_backwave.store.database.open_transactions import IN_TEST_ATTRIBUTE
+from django_backwave.store.postgres.plan_cache import DISABLE_SEQSCAN_SQL
+from django_backwave.store.settle.atomic import SET_TIMEOUTS_SQL
 
 logger = get_logger("testing")
 
 #: The attributes of a connection in autocommit mode. The values are factories, so each use gets new lists.
-_AUTOCOMMIT: dict[str, Callable[[], Any]] = {
+_AUTOCOMMIT_ATTRIBUTES: dict[str, Callable[[], Any]] = {
     "atomic_blocks": list,
     "autocommit": lambda: True,
     "closed_in_transaction": lambda: False,
@@ -38,23 +38,25 @@ _AUTOCOMMIT: dict[str, Callable[[], Any]] = {
 }
 
 #: One name is enough, because these savepoints are never nested.
-_NAME = "backwave_testing"
+_SAVEPOINT_NAME = "backwave_testing"
 
-_RAW = re.compile(r"\s*(?:(BEGIN|START\s+TRANSACTION)\b[^;]*|(COMMIT)|ROLLBACK)\s*;?\s*", re.IGNORECASE)
+_RAW_TRANSACTION_SQL = re.compile(
+    r"\s*(?:(BEGIN|START\s+TRANSACTION)\b[^;]*|(COMMIT)|ROLLBACK)\s*;?\s*", re.IGNORECASE
+)
 
 
 @contextmanager
-def as_in_autocommit() -> Iterator[None]:
+def emulate_autocommit() -> Iterator[None]:
     """Make this thread's connections behave as if they had no transaction open."""
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block:
                 connection.validate_no_broken_transaction()
-                stack.enter_context(_Disguise(connection).worn())
+                stack.enter_context(_AutocommitEmulator(connection).installed())
         yield
 
 
-def roll_back_what_is_open() -> None:
+def roll_back_open_transactions() -> None:
     """Roll back the transactions that a handler has begun and not ended, as a worker does."""
     connection: Any
     for connection in connections.all(initialized_only=True):
@@ -65,41 +67,48 @@ def roll_back_what_is_open() -> None:
         if not left_open:
             # Django doesn't know of a raw BEGIN. Its own rollback() would count as a query of the test.
             with suppress(connection.Database.Error):
-                (connection._rollback if hasattr(connection, IN_TEST) else connection.connection.rollback)()
+                (
+                    connection._rollback
+                    if hasattr(connection, IN_TEST_ATTRIBUTE)
+                    else connection.connection.rollback
+                )()
             continue
         logger.warning(
             "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
             "transaction",
             connection.alias,
         )
-        _become(connection, {name: make() for name, make in _AUTOCOMMIT.items() if name != "autocommit"})
+        _set_attributes(
+            connection,
+            {name: make() for name, make in _AUTOCOMMIT_ATTRIBUTES.items() if name != "autocommit"},
+        )
         connection.rollback()
         connection.set_autocommit(given)
 
 
-class _Disguise:
+class _AutocommitEmulator:
     """Lets one connection act as if it were in autocommit mode, while a transaction is open on it."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         # On other databases, a failed statement rolls back only itself.
         self._errors_abort = connection.vendor == "postgresql"
-        self._begun = False
+        self._in_savepoint = False
 
     @contextmanager
-    def worn(self) -> Iterator[None]:
+    def installed(self) -> Iterator[None]:
         connection = self._connection
-        kept = {name: getattr(connection, name) for name in _AUTOCOMMIT}
+        kept = {name: getattr(connection, name) for name in _AUTOCOMMIT_ATTRIBUTES}
         methods = {
-            IN_TEST: lambda: self._begun,
+            IN_TEST_ATTRIBUTE: lambda: self._in_savepoint,
             "_commit": self._commit,
             "_rollback": self._rollback,
             "_set_autocommit": self._set_autocommit,
-            "close": self._stay_open,
+            "close": self._ignore_close,
         }
         if hasattr(connection, "_start_transaction_under_autocommit"):
             methods["_start_transaction_under_autocommit"] = self._begin
-        _become(connection, {name: make() for name, make in _AUTOCOMMIT.items()} | methods)
+        _set_attributes(connection, {name: make() for name, make in _AUTOCOMMIT_ATTRIBUTES.items()} | methods)
         try:
             with connection.execute_wrapper(self._execute):
                 yield
@@ -109,30 +118,30 @@ class _Disguise:
             finally:
                 for name in methods:
                     delattr(connection, name)  # the class has the real ones
-                _become(connection, kept)
+                _set_attributes(connection, kept)
 
     # Replacements for the connection's own methods.
 
     def _begin(self) -> None:
-        if not self._begun:
-            self._send(f"SAVEPOINT {_NAME}")
-            self._begun = True
+        if not self._in_savepoint:
+            self._execute_raw(f"SAVEPOINT {_SAVEPOINT_NAME}")
+            self._in_savepoint = True
 
     def _commit(self) -> None:
-        if not self._begun:
+        if not self._in_savepoint:
             return
         if self._connection.features.can_defer_constraint_checks:
             # A real COMMIT checks constraints. On PostgreSQL, this call also defers them again after an
             # atomic job has made them immediate.
             self._connection.check_constraints()
-        self._send(f"RELEASE SAVEPOINT {_NAME}")
-        self._begun = False
+        self._execute_raw(f"RELEASE SAVEPOINT {_SAVEPOINT_NAME}")
+        self._in_savepoint = False
 
     def _rollback(self) -> None:
-        if self._begun:
-            self._send(f"ROLLBACK TO SAVEPOINT {_NAME}")
-            self._send(f"RELEASE SAVEPOINT {_NAME}")
-            self._begun = False
+        if self._in_savepoint:
+            self._execute_raw(f"ROLLBACK TO SAVEPOINT {_SAVEPOINT_NAME}")
+            self._execute_raw(f"RELEASE SAVEPOINT {_SAVEPOINT_NAME}")
+            self._in_savepoint = False
 
     def _set_autocommit(self, autocommit: bool) -> None:
         if autocommit:
@@ -140,7 +149,7 @@ class _Disguise:
         else:
             self._begin()
 
-    def _stay_open(self) -> None:
+    def _ignore_close(self) -> None:
         """Ignore ``close()``, which would lose the test's transaction."""
 
     def _execute(
@@ -148,41 +157,41 @@ class _Disguise:
     ) -> Any:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
             return None  # atomic jobs send this, but an open transaction can't change its isolation level
-        if isinstance(sql, str) and (raw := _RAW.fullmatch(sql)):
+        if isinstance(sql, str) and (raw := _RAW_TRANSACTION_SQL.fullmatch(sql)):
             if raw[1]:
                 return self._begin()
             return self._commit() if raw[2] else self._rollback()
-        if sql == LAST_BOUNDS:
+        if sql == SET_TIMEOUTS_SQL:
             return None  # these settings, like the prefix removed below, would last until the test ends
-        sql = sql.removeprefix(NO_SCANS) if isinstance(sql, str) else sql
+        sql = sql.removeprefix(DISABLE_SEQSCAN_SQL) if isinstance(sql, str) else sql
         if not self._connection.autocommit:
             self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
-        elif self._errors_abort and not self._begun:
+        elif self._errors_abort and not self._in_savepoint:
             reads = isinstance(sql, str) and sql.startswith("SELECT ")
-            return self._alone(lambda: execute(sql, params, many, context), reads=reads)
+            return self._execute_in_savepoint(lambda: execute(sql, params, many, context), reads=reads)
         return execute(sql, params, many, context)
 
-    def _alone(self, execute: Callable[[], Any], *, reads: bool) -> Any:
+    def _execute_in_savepoint(self, execute: Callable[[], Any], *, reads: bool) -> Any:
         self._begin()
         try:
             answer = execute()
             if not reads:  # autocommit would commit the write now, so check the deferred constraints
                 with self._connection.wrap_database_errors:
-                    self._send("SET CONSTRAINTS ALL IMMEDIATE")
-                    self._send("SET CONSTRAINTS ALL DEFERRED")
+                    self._execute_raw("SET CONSTRAINTS ALL IMMEDIATE")
+                    self._execute_raw("SET CONSTRAINTS ALL DEFERRED")
         except BaseException:
             self._rollback()
             raise
-        self._send(f"RELEASE SAVEPOINT {_NAME}")
-        self._begun = False
+        self._execute_raw(f"RELEASE SAVEPOINT {_SAVEPOINT_NAME}")
+        self._in_savepoint = False
         return answer
 
-    def _send(self, sql: str) -> None:
+    def _execute_raw(self, sql: str) -> None:
         """Send a statement that neither query counts nor other wrappers see."""
         with closing(self._connection.connection.cursor()) as cursor:
             cursor.execute(sql)
 
 
-def _become(connection: Any, values: dict[str, Any]) -> None:
+def _set_attributes(connection: Any, values: dict[str, Any]) -> None:
     for name, value in values.items():
         setattr(connection, name, value)

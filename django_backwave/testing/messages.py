@@ -7,42 +7,42 @@ from datetime import datetime
 from typing import Any, Unpack
 
 from django_backwave.amqp import duplicates, outgoing_validation
-from django_backwave.amqp.consuming.handler_call import call
-from django_backwave.amqp.current_link import Answers, Link
+from django_backwave.amqp.consuming.handler_call import call_handler
+from django_backwave.amqp.current_link import Link, SendResults
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.receivers import Handler, Receiver, declared
 from django_backwave.amqp.store import inbox
 from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.core.bridge import Outbound
-from django_backwave.testing.autocommit import as_in_autocommit
+from django_backwave.testing.autocommit import emulate_autocommit
 
 
-class Recorder(Link):
+class MessageRecorder(Link):
     """The fake broker link of ``run_jobs()``. It records and confirms every message, and sends nothing."""
 
     def __init__(self) -> None:
         super().__init__()
         self.sent: list[Message] = []
 
-    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
+    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> SendResults:
         """Record the messages in the form in which a receiver would get them."""
-        self.sent += map(_as_received, messages)
+        self.sent += map(_to_received_message, messages)
         return [None] * len(messages)
 
-    def taken(self) -> tuple[Message, ...]:
+    def pop_sent_messages(self) -> tuple[Message, ...]:
         """Return the messages that were sent since the last call."""
         sent, self.sent = self.sent, []
         return tuple(sent)
 
 
-def _as_received(message: Outbound) -> Message:
+def _to_received_message(message: Outbound) -> Message:
     fields = {
         name: value for name, value in message._asdict().items() if name in Message.__dataclass_fields__
     }
     fields["headers"] = dict(message.headers or {})
-    return Message(raw=outgoing_validation.data_of(message), **fields)
+    return Message(raw=outgoing_validation.body_bytes(message), **fields)
 
 
 def receive(
@@ -78,7 +78,7 @@ def receive(
         >>> receive(book, {"order": 7}, id="payment-1"), receive(book, {"order": 7}, id="payment-1")
         (True, False)
     """
-    receiver, shared = _receiver(handler), outgoing_validation.properties(properties)
+    receiver, shared = _find_receiver(handler), outgoing_validation.validate_properties(properties)
     where = (
         str(new_id() if id is None else id),
         exchange,
@@ -87,25 +87,25 @@ def receive(
     if isinstance(body, bytes):  # not validated, because an external sender could send any bytes
         sent = Outbound(*where, b64encode(body).decode(), base64=True, **shared)
     else:
-        sent = outgoing_validation.checked(*where, body, shared)
-    message = replace(_as_received(sent), app_id=app_id, timestamp=timestamp)
+        sent = outgoing_validation.validate_message(*where, body, shared)
+    message = replace(_to_received_message(sent), app_id=app_id, timestamp=timestamp)
     id, using, digest = receiver.id_of(message), receiver.database, message.digest()
     row = receiver.received_id(id)
-    with as_in_autocommit(), inbox.receiving({row: digest}, using=using) as new:
+    with emulate_autocommit(), inbox.receiving_transaction({row: digest}, using=using) as new:
         if new:
-            call(receiver, message, id, hooks.around())
+            call_handler(receiver, message, id, hooks.around_hooks())
         else:
-            duplicates.record(receiver.queue, [duplicates.Copy(id, row, digest)], using=using)
+            duplicates.record(receiver.queue, [duplicates.Duplicate(id, row, digest)], using=using)
     return bool(new)
 
 
-def _receiver(handler: Handler | str) -> Receiver:
+def _find_receiver(handler: Handler | str) -> Receiver:
     discovery.discover_once()
     found = [each for each in declared().values() if handler in (each.handler, each.queue)]
     if len(found) != 1:
         queues = ", ".join(repr(each.queue) for each in found or declared().values()) or "none"
         raise ValueError(
-            f"receive() needs the handler of one broker queue, or that queue's name, got {shown(handler)}. "
+            f"receive() needs the handler of one broker queue, or that queue's name, got {short_repr(handler)}. "
             f"There are: {queues}."
         )
     return found[0]

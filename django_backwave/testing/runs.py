@@ -8,10 +8,10 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.client.results import JobResult
 from django_backwave.core.outcome import Failed, Outcome, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
-from django_backwave.worker.running.errors import alone
+from django_backwave.worker.running.errors import unwrap_group
 
 #: These exceptions count as a handler's failure. Others, such as KeyboardInterrupt, end the test.
-_OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)
+_HANDLER_FAILURES = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)
 
 
 class RunError(AssertionError):
@@ -41,13 +41,13 @@ class Run:
         return self.result.task.module_path
 
 
-def raise_if_meant_for_others(run: Run) -> None:
+def reraise_test_abort(run: Run) -> None:
     """Re-raise exceptions that are meant to end the test, such as KeyboardInterrupt or ``pytest.skip()``."""
-    if run.error is not None and not isinstance(run.error, _OF_HANDLERS):
+    if run.error is not None and not isinstance(run.error, _HANDLER_FAILURES):
         raise run.error
 
 
-def raise_if_wrong(run: Run, reported: Outcome, caught: Sequence[BaseException]) -> None:
+def raise_unexpected_errors(run: Run, reported: Outcome, caught: Sequence[BaseException]) -> None:
     """Re-raise a handler's error, except GiveUp and Retry. Raise RunError for an unroutable or timed-out job.
 
     ``caught`` has the errors of steps that the handler caught as StepFailed. They are re-raised too.
@@ -64,5 +64,5 @@ def raise_if_wrong(run: Run, reported: Outcome, caught: Sequence[BaseException])
         case Failed(info) if run.error is None:
             raise RunError(f"{who} failed: {info.class_path}: {info.message}")
     for error in (*caught, run.error):
-        if error is not None and not isinstance(alone(error), GiveUp | Retry):
+        if error is not None and not isinstance(unwrap_group(error), GiveUp | Retry):
             raise error

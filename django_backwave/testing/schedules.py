@@ -6,15 +6,15 @@ from datetime import datetime, timedelta
 
 from django_backwave import shards
 from django_backwave.client.backend_lookup import backend_for
-from django_backwave.client.discovery import discover_once, task_of
+from django_backwave.client.discovery import discover_once, task_for_name
 from django_backwave.client.results import JobResult
 from django_backwave.conf import jobs_database
 from django_backwave.core.keys import Admission
-from django_backwave.features.schedules.declared import declared, find, shard_of
+from django_backwave.features.schedules.declared import declared_schedules, find_schedule, shard_of_schedule
 from django_backwave.features.schedules.definition import Schedule
-from django_backwave.features.schedules.due_schedules import Look, Timetable
+from django_backwave.features.schedules.due_schedules import PollResult, Timetable
 from django_backwave.testing import clock
-from django_backwave.testing.running import end_of, run_jobs
+from django_backwave.testing.running import resolve_until, run_jobs
 
 
 def run_schedules(
@@ -41,24 +41,26 @@ def run_schedules(
         raise TypeError('run_schedules() needs names, as in run_schedules("shop.jobs.report", until=...).')
     discover_once()
     names = [each.id if isinstance(each, Schedule) else each for each in schedules]
-    using, *others = dict.fromkeys(shard_of(name) or jobs_database() for name in names)
+    using, *others = dict.fromkeys(shard_of_schedule(name) or jobs_database() for name in names)
     if others:
         raise ValueError(
             f"These schedules are in the shards {using!r} and {others[0]!r}. Call run_schedules() for each."
         )
     results = list[JobResult]()
     with ExitStack() as stack:
-        stack.enter_context(shards.serving(shards.known(using)))
+        stack.enter_context(shards.serving_shard(shards.alias_if_sharded(using)))
         virtual = clock.current() or stack.enter_context(clock.virtual_clock())
-        end = end_of(until, virtual.utc_now(using))
-        ids = [find(name).row.id for name in names]
-        timetable = Timetable(declared(), only=ids, random=lambda: 0.0, using=using)
+        end = resolve_until(until, virtual.utc_now(using))
+        ids = [find_schedule(name).row.id for name in names]
+        timetable = Timetable(declared_schedules(), only=ids, random=lambda: 0.0, using=using)
         while True:
-            look, now = timetable.look(), virtual.utc_now(using)
-            results += _new_jobs(look)
-            if look.rest == 0:
+            look, now = timetable.poll(), virtual.utc_now(using)
+            results += _signal_new_jobs(look)
+            if look.next_due_in == 0:
                 continue
-            step = max(now, end if look.rest is None else min(end, now + timedelta(seconds=look.rest)))
+            step = max(
+                now, end if look.next_due_in is None else min(end, now + timedelta(seconds=look.next_due_in))
+            )
             if run:
                 run_jobs(until=step)
             else:
@@ -70,12 +72,12 @@ def run_schedules(
     return results
 
 
-def _new_jobs(look: Look) -> Iterator[JobResult]:
+def _signal_new_jobs(look: PollResult) -> Iterator[JobResult]:
     for error in look.failures.values():
         raise error
-    for _, _, job, landed in look.dealt:
+    for _, _, job, landed in look.occurrences:
         if landed.admission is Admission.NEW:
-            backend = backend_for(task_of(job.name), job.queue)
+            backend = backend_for(task_for_name(job.name), job.queue)
             result = backend.get_result(str(job.id))
             backend.signal_enqueued([result])
             yield result

@@ -16,14 +16,14 @@ from django_backwave.client.notes import Progress
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import GIVEN_UP, PENDING, JobState
 from django_backwave.models import Job
-from django_backwave.views.common import endpoint
+from django_backwave.views.common import read_only_endpoint
 
 #: How long a signed progress URL stays valid.
-VALID_FOR = timedelta(days=1)
+URL_MAX_AGE = timedelta(days=1)
 
 _SALT = "django_backwave.progress"
 
-_STATES: dict[int | None, tuple[str, Any]] = {
+_PUBLIC_STATES: dict[int | None, tuple[str, Any]] = {
     **dict.fromkeys(PENDING, ("waiting", _("Waiting"))),
     JobState.RUNNING: ("running", _("Running")),
     JobState.SUCCEEDED: ("succeeded", _("Done")),
@@ -32,7 +32,7 @@ _STATES: dict[int | None, tuple[str, Any]] = {
 }
 
 
-def address(job_id: UUID, shard: str | None = None) -> str:
+def progress_url(job_id: UUID, shard: str | None = None) -> str:
     """Return the signed URL of a job's progress. The URL also encodes the active language."""
     values = [job_id.hex, translation.get_language(), *([shard] if shard else ())]
     try:
@@ -43,12 +43,12 @@ def address(job_id: UUID, shard: str | None = None) -> str:
         ) from None
 
 
-def standing(job_id: UUID, shard: str | None = None) -> dict[str, Any]:
+def read_progress(job_id: UUID, shard: str | None = None) -> dict[str, Any]:
     """Return a job's state and progress, without its arguments, output or errors."""
-    using = placement.of_job(job_id, shard) or jobs_database()
+    using = placement.find_job_database(job_id, shard) or jobs_database()
     jobs = Job.objects.using(using).filter(pk=job_id).only("state", "progress").readable()
     number, stored = jobs.values_list("state", "progress").first() or (None, None)
-    state, label = _STATES.get(number, ("gone", _("No longer known")))
+    state, label = _PUBLIC_STATES.get(number, ("gone", _("No longer known")))
     reported = Progress.read(stored) if state != "waiting" else None
     share: float | None = 1.0
     if state != "succeeded":
@@ -62,12 +62,12 @@ def standing(job_id: UUID, shard: str | None = None) -> dict[str, Any]:
     }
 
 
-@endpoint
+@read_only_endpoint
 def progress(request: HttpRequest, token: str) -> HttpResponse:
     """Return a job's state and progress as JSON, or 403 if the token is invalid or has expired."""
     try:
-        job_id, language, *shard = signing.loads(token, salt=_SALT, max_age=VALID_FOR)
+        job_id, language, *shard = signing.loads(token, salt=_SALT, max_age=URL_MAX_AGE)
     except signing.BadSignature:
         return JsonResponse({"label": _("Reload the page to see the progress.")}, status=403)
     with translation.override(language):
-        return JsonResponse(standing(UUID(job_id), *shard))
+        return JsonResponse(read_progress(UUID(job_id), *shard))

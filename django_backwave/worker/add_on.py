@@ -10,7 +10,7 @@ from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
 
-class Swept(NamedTuple):
+class SweepResult(NamedTuple):
     """The result of a sweep. ``woke``: it made jobs due. ``more``: it has work left."""
 
     woke: bool = False
@@ -52,12 +52,12 @@ class AddOn:
     # Called in the poller's thread, on its connection. No job is claimed meanwhile, so do only one bounded
     # batch. An exception fails the whole sweep or prune, including later add-ons, and the poller retries it.
 
-    def sweep(self) -> Swept:
+    def sweep(self) -> SweepResult:
         """Do work that makes jobs due. Called every few seconds, and before each scan of a drain.
 
         If the result has ``more`` set, this method is called again immediately, and a drain doesn't end.
         """
-        return Swept()
+        return SweepResult()
 
     def prune(self) -> bool:
         """Delete old rows, every few minutes. Return whether there may be more."""

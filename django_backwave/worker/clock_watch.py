@@ -14,17 +14,17 @@ from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 
 #: After this long without a sweep, the clock could have jumped ahead and back unnoticed.
-UNWATCHED_AFTER = 30.0
+UNWATCHED_AFTER_SECONDS = 30.0
 
 #: The pause between two batches of one scan.
-NEXT_SLICE = 6.0
+BATCH_INTERVAL_SECONDS = 6.0
 
 #: The pause between two full scans.
-NEXT_WALK = 60.0
+SCAN_INTERVAL_SECONDS = 60.0
 
 #: How long scans are repeated once the clock is known to have gone back. A single scan misses rows that are
 #: locked or not committed yet.
-REPEAT_FOR = 900.0
+REPEAT_SCANS_SECONDS = 900.0
 
 
 class ClockWatch:
@@ -34,33 +34,35 @@ class ClockWatch:
         self._runtime, self._rewinder = runtime, Rewinder(runtime.options.lease)
         self._last: datetime | None = None  # the database's time at the last sweep
         self._seen_at = self._next_at = self._repeats_until = -math.inf
-        self._needs_walk = False
+        self._needs_scan = False
 
     @property
     def is_under_way(self) -> bool:
         """Whether a scan has batches left."""
         return self._rewinder.is_under_way
 
-    def saw(self, at: datetime) -> None:
+    def record_database_time(self, at: datetime) -> None:
         """Record the database's current time, and request a scan if the clock may have gone back."""
         now = clock.monotonic()
         if self._last is not None and at < self._last:
-            self._next_at, self._repeats_until = -math.inf, now + REPEAT_FOR
-        self._needs_walk |= now - self._seen_at >= UNWATCHED_AFTER or now < self._repeats_until
+            self._next_at, self._repeats_until = -math.inf, now + REPEAT_SCANS_SECONDS
+        self._needs_scan |= now - self._seen_at >= UNWATCHED_AFTER_SECONDS or now < self._repeats_until
         self._last, self._seen_at = at, now
 
-    def rewind(self) -> bool:
+    def rewind_if_due(self) -> bool:
         """Correct the next batch if it is due, and return whether any row was corrected."""
         runtime, now, begins = self._runtime, clock.monotonic(), not self.is_under_way
-        if now < self._next_at or (begins and not self._needs_walk):
+        if now < self._next_at or (begins and not self._needs_scan):
             return False
-        self._next_at = now + NEXT_WALK  # set first, so that a failing batch doesn't fail every sweep
+        self._next_at = (
+            now + SCAN_INTERVAL_SECONDS
+        )  # set first, so that a failing batch doesn't fail every sweep
         count = self._rewinder.step(using=runtime.using)
-        self._needs_walk &= not begins
+        self._needs_scan &= not begins
         if self.is_under_way:
-            self._next_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
+            self._next_at = clock.monotonic() + (0.0 if runtime.options.drain else BATCH_INTERVAL_SECONDS)
         if count:
-            self._repeats_until = now + REPEAT_FOR
+            self._repeats_until = now + REPEAT_SCANS_SECONDS
             runtime.reporter.log(
                 logging.WARNING,
                 "action=instants_rewound count=%s: the database's clock has gone back, so their waits count "

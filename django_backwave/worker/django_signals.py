@@ -13,17 +13,22 @@ from django.core.cache import caches
 from django.db import DatabaseError
 from django.dispatch import Signal
 
-from django_backwave.base.internal_signals import cut_short
-from django_backwave.base.task_receivers import end_is_heard, enqueues_are_heard, has_listeners, is_signalled
+from django_backwave.base.internal_signals import jobs_cut_short
+from django_backwave.base.task_receivers import (
+    has_enqueue_receivers,
+    has_finish_receivers,
+    has_listeners,
+    schema_sends_task_signals,
+)
 from django_backwave.client import registry, results
 from django_backwave.client.backend import BackWaveBackend
-from django_backwave.client.backend_lookup import backend_for, first_of_ours
-from django_backwave.client.discovery import task_of
+from django_backwave.client.backend_lookup import backend_for, default_backend
+from django_backwave.client.discovery import task_for_name
 from django_backwave.client.results import JobResult
 from django_backwave.compat import TaskResultDoesNotExist, task_enqueued, task_finished, task_started
 from django_backwave.conf import jobs_database
 from django_backwave.core.outcome import DISCARD_CAUSE, Cancelled, Decision, Succeeded
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.logs import get_logger
@@ -34,18 +39,20 @@ from django_backwave.store.database.errors import is_outage
 from django_backwave.store.maintenance.expire import ExpiredLease
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout, safeguards
-from django_backwave.worker.running.cleanup import CleanUp
+from django_backwave.worker.running.cleanup import ThreadCleanup
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.threads import usable
+from django_backwave.worker.running.threads import open_usable_aliases
 
 logger = get_logger("worker")
 
 #: One thread sends the signals of all slots. It gets a connection before waiting handlers do, because it
 #: would fall behind otherwise.
-_AHEAD_OF_HANDLERS = connect_timeout.Patience(connect_timeout.LONGEST, head_start=connect_timeout.LONGEST)
+_AHEAD_OF_HANDLERS = connect_timeout.ConnectWait(
+    connect_timeout.MAX_SECONDS, head_start=connect_timeout.MAX_SECONDS
+)
 
 
-class Signaller:
+class SignalSender:
     """Sends signals. Use an instance only in the thread that created it.
 
     Receivers run in a copy of the handler's context. The handler's thread is already using that context's
@@ -53,41 +60,43 @@ class Signaller:
     """
 
     def __init__(self) -> None:
-        self._caches = usable(caches)
-        self._clean_up = CleanUp(lend=False)
-        self._slot = connect_timeout.Slot()
+        self._caches = open_usable_aliases(caches)
+        self._cleanup = ThreadCleanup(lend=False)
+        self._slot = connect_timeout.SlotIdentity()
 
-    def enqueued(self, job: NewJob, at: datetime) -> None:
+    def send_enqueued(self, job: NewJob, at: datetime) -> None:
         """Send ``task_enqueued`` for a job that the worker itself has enqueued."""
-        if enqueues_are_heard():
+        if has_enqueue_receivers():
             backend = _backend_of(job.name, job.queue)
-            result = results.of_own(job, at, backend=backend.alias)
+            result = results.from_worker_enqueue(job, at, backend=backend.alias)
             self._send(task_enqueued, backend, task_result=result)
 
-    def started(self, execution: Execution) -> None:
+    def send_started(self, execution: Execution) -> None:
         """Send ``task_started``."""
         job = execution.job
-        task = task_of(job.name)
-        earlier = self._earlier(task_started, execution)
-        result = results.of_claim(job, task, execution.host.worker, earlier=earlier)
+        task = task_for_name(job.name)
+        earlier = self._earlier_attempts(task_started, execution)
+        result = results.from_claim(job, task, execution.host.worker, earlier=earlier)
         self._send(task_started, backend_for(task, job.queue), task_result=result)
 
-    def ended(self, execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:
+    def send_ended(
+        self, execution: Execution, report: Report, verdict: SettleVerdict, decision: Decision
+    ) -> None:
         """Send the signals for an attempt's end. The store's verdict decides which ones."""
         job, state = execution.job, decision.state
         if _was_cut_short(report, verdict, decision):
             killed = execution.started_at is not None and report.outcome == Cancelled()
-            self._cut_short(job.job_id, execution.using, killed=killed)
-        if verdict is Verdict.STALE:
-            self._send_ours(job_stale, execution, outcome=decision.outcome.value)
-        elif verdict is Verdict.CANCELLED:
-            self._finished(execution, report, JobState.CANCELLED, decision)
-        elif verdict is Verdict.LANDED:
-            self._finished(execution, report, JobState.SUCCEEDED, decision)
+            self._send_cut_short(job.job_id, execution.using, killed=killed)
+        if verdict is SettleVerdict.STALE:
+            self._send_attempt_signal(job_stale, execution, outcome=decision.outcome.value)
+        elif verdict is SettleVerdict.CANCELLED:
+            self._send_task_finished(execution, report, JobState.CANCELLED, decision)
+        elif verdict is SettleVerdict.LANDED:
+            self._send_task_finished(execution, report, JobState.SUCCEEDED, decision)
         elif state.is_terminal:
-            self._finished(execution, report, state, decision)
+            self._send_task_finished(execution, report, state, decision)
         elif decision.failures > job.failures:
-            self._send_ours(
+            self._send_attempt_signal(
                 job_retrying,
                 execution,
                 error=execution.error,
@@ -96,11 +105,11 @@ class Signaller:
                 due_in=decision.due_in,
             )
 
-    def abandoned(self, lease: ExpiredLease) -> None:
+    def send_abandoned(self, lease: ExpiredLease) -> None:
         """Send ``job_abandoned`` for an expired lease, and ``task_finished`` if the job has ended too."""
         backend = _backend_of(lease.name, lease.queue)
         if lease.state.is_terminal:
-            self._cut_short(lease.key.job_id, jobs_database(), killed=False)
+            self._send_cut_short(lease.key.job_id, jobs_database(), killed=False)
         if has_listeners(job_abandoned):
             self._send(
                 job_abandoned,
@@ -112,21 +121,23 @@ class Signaller:
                 worker=lease.worker,
                 state=lease.state,
             )
-        if lease.state.is_terminal and end_is_heard(lease.state):
+        if lease.state.is_terminal and has_finish_receivers(lease.state):
             # Another worker ran the job, so the result has to be read from the database.
-            result = self._clean(partial(_read, backend, str(lease.key.job_id)))
-            if result is not None and result.is_finished and is_signalled(result.schema):
+            result = self._call_with_cleanup(partial(_read_result, backend, str(lease.key.job_id)))
+            if result is not None and result.is_finished and schema_sends_task_signals(result.schema):
                 self._send(task_finished, backend, task_result=result)
 
     def call(self, function: Callable[[], None]) -> None:
         """Call an add-on's function with the same connection cleanup that receivers get."""
-        self._clean(function)
+        self._call_with_cleanup(function)
 
-    def _cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
-        if cut_short.receivers:
-            self._clean(partial(cut_short.send_robust, None, job_ids=[job_id], using=using, killed=killed))
+    def _send_cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
+        if jobs_cut_short.receivers:
+            self._call_with_cleanup(
+                partial(jobs_cut_short.send_robust, None, job_ids=[job_id], using=using, killed=killed)
+            )
 
-    def _send_ours(self, signal: Signal, execution: Execution, **more: Any) -> None:
+    def _send_attempt_signal(self, signal: Signal, execution: Execution, **more: Any) -> None:
         if has_listeners(signal):
             job = execution.job
             self._send(
@@ -140,87 +151,93 @@ class Signaller:
                 **more,
             )
 
-    def _finished(self, execution: Execution, report: Report, state: JobState, decision: Decision) -> None:
+    def _send_task_finished(
+        self, execution: Execution, report: Report, state: JobState, decision: Decision
+    ) -> None:
         # Django would log a discarded job as an error, and mail that to ADMINS.
         is_discarded = state is JobState.CANCELLED and decision.cause.startswith(DISCARD_CAUSE)
-        is_heard = has_listeners(task_finished) if is_discarded else end_is_heard(state)
-        if not (is_heard and execution.is_signalled):
+        is_heard = has_listeners(task_finished) if is_discarded else has_finish_receivers(state)
+        if not (is_heard and execution.sends_task_signals):
             return
         job = execution.job
-        task = task_of(job.name)
+        task = task_for_name(job.name)
         # For an atomic job, use the report that its own transaction wrote.
         written = report if execution.recorded is None else execution.recorded
         failed = state not in (JobState.SUCCEEDED, JobState.CANCELLED)
         # Use the current time if the handler never started, or is still running after its timeout.
         ended_at = clock.monotonic() if execution.ended_at is None else execution.ended_at
-        result = results.of_end(
+        result = results.from_ended_attempt(
             job,
             task,
             execution.host.worker,
             state=state,
-            started_at=_after_claim(execution, execution.started_at),
-            finished_at=_after_claim(execution, ended_at),
+            started_at=_to_database_time(execution, execution.started_at),
+            finished_at=_to_database_time(execution, ended_at),
             error=decision.error if failed else None,
             cause="" if state is JobState.SUCCEEDED else decision.cause,
             output=written.outcome.output if isinstance(written.outcome, Succeeded) else None,
-            earlier=self._earlier(task_finished, execution),
+            earlier=self._earlier_attempts(task_finished, execution),
         )
         error = execution.error if failed else None
         self._send(task_finished, backend_for(task, job.queue), within=error, task_result=result)
 
-    def _earlier(self, signal: Signal, execution: Execution) -> list[Attempt]:
+    def _earlier_attempts(self, signal: Signal, execution: Execution) -> list[Attempt]:
         """Return a job's earlier attempts, if the signal has a receiver."""
         if execution.job.attempt == 1 or not has_listeners(signal):
             return []
-        return self._clean(execution.earlier)
+        return self._call_with_cleanup(execution.earlier_attempts)
 
     def _send(
         self, signal: Signal, backend: BackWaveBackend, *, within: BaseException | None = None, **given: Any
     ) -> None:
         send = partial(signal.send_robust, type(backend), **given)
-        for _, answer in self._clean(send if within is None else partial(_within, within, send)):
+        for _, answer in self._call_with_cleanup(
+            send if within is None else partial(_call_in_except_block, within, send)
+        ):
             # Log an outage here, because Django's own log line about the receiver often has no handler.
             if isinstance(answer, DatabaseError) and is_outage(answer):
                 logger.warning("action=notify_failed error=%s: a signal is lost", type(answer).__name__)
 
-    def _clean[Given](self, function: Callable[[], Given]) -> Given:
+    def _call_with_cleanup[Given](self, function: Callable[[], Given]) -> Given:
         for alias, cache in self._caches.items():
             caches[alias] = cache  # in this context only
         connect_timeout.slot.set(self._slot)
-        safeguards.attempt.set(("", None))  # a receiver's transactions don't belong to the handler's attempt
-        with self._clean_up, connect_timeout.of(_AHEAD_OF_HANDLERS):
+        safeguards.current_attempt.set(
+            ("", None)
+        )  # a receiver's transactions don't belong to the handler's attempt
+        with self._cleanup, connect_timeout.override(_AHEAD_OF_HANDLERS):
             return function()
 
-    def rest(self) -> None:
+    def lend_connections(self) -> None:
         """Offer this thread's connections to the slots. Called when no signal is waiting to be sent."""
-        self._clean_up.hygiene.lend()
+        self._cleanup.connection_reset.lend()
 
 
-def _was_cut_short(report: Report, verdict: Verdict, decision: Decision) -> bool:
+def _was_cut_short(report: Report, verdict: SettleVerdict, decision: Decision) -> bool:
     """Whether the job has ended without success, and its handler has not reported that itself."""
-    ended = verdict in (Verdict.APPLIED, Verdict.REFUSED) and decision.state in REQUEUEABLE
-    return (ended or verdict is Verdict.CANCELLED) and not report.was_logged
+    ended = verdict in (SettleVerdict.APPLIED, SettleVerdict.REFUSED) and decision.state in REQUEUEABLE
+    return (ended or verdict is SettleVerdict.CANCELLED) and not report.was_logged
 
 
 def _backend_of(name: str, queue: str) -> BackWaveBackend:
     task = registry.resolve(name)
-    return first_of_ours() if task is None else backend_for(task, queue)
+    return default_backend() if task is None else backend_for(task, queue)
 
 
-def _read(backend: BackWaveBackend, job_id: str) -> JobResult | None:
+def _read_result(backend: BackWaveBackend, job_id: str) -> JobResult | None:
     try:
         return backend.get_result(job_id)
     except TaskResultDoesNotExist:  # the job has been pruned meanwhile
         return None
 
 
-def _after_claim(execution: Execution, instant: float | None) -> Any:
+def _to_database_time(execution: Execution, instant: float | None) -> Any:
     if instant is None:
         return None
-    return database_clock.after(execution.job.claimed_at, instant - execution.claimed_at)
+    return database_clock.add_seconds(execution.job.claimed_at, instant - execution.claimed_at)
 
 
-def _within(error: BaseException, function: Callable[[], Any]) -> Any:
+def _call_in_except_block(error: BaseException, function: Callable[[], Any]) -> Any:
     """Call a function while ``error`` is being handled, so that Django's log line includes its traceback."""
     frames = error.__traceback__
     try:

@@ -11,7 +11,7 @@ from itertools import groupby
 
 from django_backwave.client import lanes as code
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.driver.dispatch import lanes_of
+from django_backwave.core.driver.dispatch import lanes_name_for
 from django_backwave.core.limits import limit_of
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
@@ -20,17 +20,17 @@ from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock
 
 #: A scan stops listing lanes after this many statements or lanes. The next scan continues the listing.
-STEPS = 50
-LANES = 10_000
+MAX_LISTING_STATEMENTS = 50
+MAX_LISTED_LANES = 10_000
 
 #: The next listing starts after this multiple of the time that the last one took.
-REST = 10
+LISTING_PAUSE_FACTOR = 10
 
 #: The time between two listings while limited jobs are starting.
-BUSY_EVERY = 0.5
+BUSY_LISTING_SECONDS = 0.5
 
 #: The time between two listings if the code declares no limit.
-UNLIMITED_EVERY = 5.0
+NO_LIMITS_LISTING_SECONDS = 5.0
 
 
 class Lanes:
@@ -50,14 +50,14 @@ class Lanes:
     ) -> None:
         """``thorough``: never postpone a listing or a lane, because the caller exits if it finds nothing."""
         tasks = list(tasks)
-        self.declared = code.declared(tasks)
+        self.declared = code.collect_limit_rules(tasks)
         self._names = {name for task in tasks for name in (task.job_name, *task.aliases)}
         self._is_declared = False
-        self._last: list[Claimed] = []
+        self._last_claimed: list[Claimed] = []
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
         self._setup = ClaimerSetup(
             worker,
-            code.routes(tasks),
+            code.build_routes(tasks),
             random,
             monotonic,
             paced,
@@ -72,40 +72,42 @@ class Lanes:
         self._list_at = -math.inf
 
     def scan(self, queues: Sequence[str] | None, *, may_have_lanes: bool = True) -> dict[str, float]:
-        """Return entries for ``Scanned.due``: ``lanes_of(queue)`` for each queue that has lanes."""
+        """Return entries for ``Scanned.due``: ``lanes_name_for(queue)`` for each queue that has lanes."""
         if self.declared:  # otherwise leave it to ``claim()``, so a worker without lanes makes no query
-            self._declare()
+            self._declare_limits()
         too_soon = self._monotonic() < self._list_at and not self._thorough
         if not too_soon and (may_have_lanes or self._listing):
-            self._list(queues)
-        due = {lanes_of(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
+            self._list_lanes(queues)
+        due = {lanes_name_for(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
         if self._listing or (too_soon and self.declared):
             # No queue has the empty name. This entry only makes the driver scan again at that time.
-            due[lanes_of("")] = max(0.001, self._list_at - self._monotonic())
+            due[lanes_name_for("")] = max(0.001, self._list_at - self._monotonic())
         return due
 
-    def _declare(self) -> None:
+    def _declare_limits(self) -> None:
         if not self._is_declared:
-            self._is_declared = declarations.declare(self.declared, self._names, using=self._using)
+            self._is_declared = declarations.declare_limits(self.declared, self._names, using=self._using)
 
-    def _list(self, queues: Sequence[str] | None) -> None:
-        began, listing = self._monotonic(), self._listing or lanes.listing(queues, using=self._using)
+    def _list_lanes(self, queues: Sequence[str] | None) -> None:
+        began, listing = self._monotonic(), self._listing or lanes.iter_queue_lanes(queues, using=self._using)
         self._listing, count = None, 0
         for step, (queue, page) in enumerate(listing, 1):
-            self._add((queue, lane) for lane in page)
+            self._add_lanes((queue, lane) for lane in page)
             count += len(page)
-            if (step >= STEPS or count > LANES) and not self._thorough:
+            if (step >= MAX_LISTING_STATEMENTS or count > MAX_LISTED_LANES) and not self._thorough:
                 self._listing = listing
                 break
-        rest = REST * (self._monotonic() - began)
-        self._list_at = began + (rest if self.declared or self._listing else max(rest, UNLIMITED_EVERY))
+        rest = LISTING_PAUSE_FACTOR * (self._monotonic() - began)
+        self._list_at = began + (
+            rest if self.declared or self._listing else max(rest, NO_LIMITS_LISTING_SECONDS)
+        )
 
-    def heard(self, queue: str, lane: str) -> None:
+    def add_notified_lane(self, queue: str, lane: str) -> None:
         """Add a lane that a notification has named, so that the next claim needs no listing to find it."""
-        self._add([(queue, lane)])
+        self._add_lanes([(queue, lane)])
         self._exhausted[queue].discard(limit_of(lane))
 
-    def _add(self, found: Iterable[tuple[str, str]]) -> None:
+    def _add_lanes(self, found: Iterable[tuple[str, str]]) -> None:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
             if limit not in self._claimers[queue]:
                 self._claimers[queue][limit] = LimitClaimer(queue, limit, self._setup)
@@ -113,7 +115,7 @@ class Lanes:
 
     def claim(self, request: ClaimRequest, *, now: datetime | None = None) -> ClaimResult:
         """Claim jobs from a queue's lanes, one limit after the other."""
-        self._declare()
+        self._declare_limits()
         claimers = self._claimers[request.queue]
         exhausted = self._exhausted[request.queue]
         parts: list[ClaimResult] = []
@@ -121,22 +123,22 @@ class Lanes:
             room = request.limit - sum(len(part.jobs) for part in parts)
             if not room:
                 break
-            parts.append(self._claim_from(limit, request._replace(limit=room), now))
+            parts.append(self._claim_under_limit(limit, request._replace(limit=room), now))
             if not parts[-1].more:
                 exhausted.add(limit)
-        jobs = self._last = [job for part in parts for job in part.jobs]
+        jobs = self._last_claimed = [job for part in parts for job in part.jobs]
         moved_to_lanes = tuple(each for part in parts for each in part.moved_to_lanes)
-        self._add(moved_to_lanes)
+        self._add_lanes(moved_to_lanes)
         more = bool(moved_to_lanes or claimers.keys() - exhausted)
         if jobs or moved_to_lanes or not more:
             exhausted.clear()
-        again_in = min([BUSY_EVERY if jobs else math.inf, *(part.again_in for part in parts)])
+        again_in = min([BUSY_LISTING_SECONDS if jobs else math.inf, *(part.again_in for part in parts)])
         needs_release = any(part.needs_release for part in parts)
         return ClaimResult(
             jobs, [], moved_to_lanes=moved_to_lanes, needs_release=needs_release, more=more, again_in=again_in
         )
 
-    def _claim_from(self, limit: str, request: ClaimRequest, now: datetime | None) -> ClaimResult:
+    def _claim_under_limit(self, limit: str, request: ClaimRequest, now: datetime | None) -> ClaimResult:
         claimers = self._claimers[request.queue]
         claimer = claimers[limit]
         result = claimer.claim(request, using=self._using, now=now)
@@ -150,9 +152,9 @@ class Lanes:
             claimers[limit] = claimers.pop(limit)
         return result
 
-    def handed_back(self, attempts: Collection[AttemptKey]) -> None:
+    def refund_starts(self, attempts: Collection[AttemptKey]) -> None:
         """Refund the rate limits for jobs of the last claim that were handed back without running."""
-        gates.give_back((job for job in self._last if job.key in attempts), using=self._using)
+        gates.refund_starts((job for job in self._last_claimed if job.key in attempts), using=self._using)
 
     def move_to_lanes(
         self, result: ClaimResult, request: ClaimRequest, *, now: datetime | None = None
@@ -170,11 +172,13 @@ class Lanes:
                 moved_to_lanes=(*result.moved_to_lanes, *((job.queue, lane) for job, lane in own_lanes)),
                 needs_release=not went,
             )
-        self._add(result.moved_to_lanes)
+        self._add_lanes(result.moved_to_lanes)
         # A claim moves only as many jobs as it asks for, so a tenant behind another's large backlog would
         # wait a long time. If most of this claim went to lanes, move the remaining due jobs in bulk.
         if 2 * len(result.moved_to_lanes) > request.limit:
             for queue in sorted({queue for queue, _ in result.moved_to_lanes}):
-                moved = lanes.sort_due(queue, routes, skip_names=request.skip_names, using=using, now=now)
-                self._add((queue, lane) for lane in moved)
+                moved = lanes.sort_due_into_lanes(
+                    queue, routes, skip_names=request.skip_names, using=using, now=now
+                )
+                self._add_lanes((queue, lane) for lane in moved)
         return result

@@ -9,23 +9,23 @@ from django_backwave.logs import get_logger
 logger = get_logger("worker")
 
 #: This package's loggers, and the loggers with which Django reports failed jobs and broken receivers.
-_NAMES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
+_GUARDED_PREFIXES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
 
 
-class Loggers:
+class LoggerGuard:
     """Remembers which loggers are enabled at creation. Loggers that the settings disable stay disabled."""
 
     def __init__(self) -> None:
-        names = [name for name in list(logging.root.manager.loggerDict) if name.startswith(_NAMES)]
+        names = [name for name in list(logging.root.manager.loggerDict) if name.startswith(_GUARDED_PREFIXES)]
         self._enabled = [each for each in map(logging.getLogger, names) if not each.disabled]
-        self._first = threading.Lock()
+        self._warn_once = threading.Lock()
 
     def restore(self, suspects: Callable[[], Iterable[str]]) -> None:
         """Re-enable the loggers. The first time, log the job names from ``suspects``. Thread-safe."""
         disabled = [each for each in self._enabled if each.disabled]
         for each in disabled:
             each.disabled = False
-        if disabled and self._first.acquire(blocking=False):
+        if disabled and self._warn_once.acquire(blocking=False):
             logger.warning(
                 "action=loggers_restored by=%s: a logging configuration disabled the worker's loggers. Give "
                 "it disable_existing_loggers=False",

@@ -7,34 +7,34 @@ from collections.abc import Callable, Sequence
 from django.db import DatabaseError
 
 from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
-from django_backwave.core.protocol import Chore, Event, Woken
+from django_backwave.core.protocol import Event, MaintenanceTask, Woken
 from django_backwave.core.work import AttemptKey
 from django_backwave.store import sequences
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.latches import stranded
-from django_backwave.store.latches.sweep import Sweeper, Swept, unswept
+from django_backwave.store.latches.sweep import LatchSweeper, SweepResult, sweep_queries
 from django_backwave.store.maintenance import expire, sweep_precheck
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.clock_watch import ClockWatch
-from django_backwave.worker.multi_writer_warning import WritersWatch
+from django_backwave.worker.multi_writer_warning import MultiWriterCheck
 from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
 #: The pause between two batches of a scan for stranded children, which means every second sweep.
-NEXT_SLICE = 6.0
+STRANDED_BATCH_SECONDS = 6.0
 
 #: The pause between two full scans. Stranded children are rare, so scans should cost an idle worker little.
-NEXT_WALK = 60.0
+STRANDED_SCAN_SECONDS = 60.0
 
 #: How long to wait for the server to end a session. If it takes longer, the next sweep handles the job.
-ENDED_WITHIN = 0.1
+SESSION_END_WAIT_SECONDS = 0.1
 
 
-class Chores:
+class Maintenance:
     """Runs the sweep and the prune in the poller's thread."""
 
     def __init__(
@@ -42,18 +42,25 @@ class Chores:
     ) -> None:
         """``feed`` passes an event directly to the driver, bypassing the poller's queue."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
-        self._latches, self._add_ons = Sweeper(), add_ons
+        self._latches, self._add_ons = LatchSweeper(), add_ons
         self._sequences = sequences.Sweeper(thorough=runtime.options.drain)
-        self._walk, self._walk_at = stranded.Search(), -math.inf
+        self._stranded_scan, self._next_stranded_scan_at = stranded.StrandedChildScan(), -math.inf
         self._clock_watch = ClockWatch(runtime)
-        self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
+        self._multi_writer_check = MultiWriterCheck(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)
-        self._finders: list[sweep_precheck.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
-        self._finders += [sequences.unswept, *(each.sweeps_for for each in add_ons if each.sweeps_for)]
+        self._finders: list[sweep_precheck.Finder] = [
+            expire.lapsed_lease_queries,
+            expire.expired_job_queries,
+            sweep_queries,
+        ]
+        self._finders += [
+            sequences.sweep_querysets,
+            *(each.sweeps_for for each in add_ons if each.sweeps_for),
+        ]
         self._not_ended: list[AttemptKey] = []  # the attempts whose sessions the server last refused to end
         self._was_cut_short = False  # the last sweep stopped in the middle of a pass
 
-    def do(self, chore: Chore) -> bool:
+    def run_batch(self, chore: MaintenanceTask) -> bool:
         """Run one batch of a maintenance task, and return whether there may be more to do."""
         return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
 
@@ -65,38 +72,44 @@ class Chores:
     def _sweep(self) -> bool:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
-        due, at = sweep_precheck.with_work(self._finders, using=runtime.using)
+        due, at = sweep_precheck.find_pending_work(self._finders, using=runtime.using)
         due = set(self._finders) if self._was_cut_short else due
-        self._clock_watch.saw(at)
-        leases = self._expire() if expire.lapsed in due else []
-        runtime.reporter.leases_expired(leases)
-        runtime.tally_writer.leases_expired(leases)
+        self._clock_watch.record_database_time(at)
+        leases = self._expire_leases() if expire.lapsed_lease_queries in due else []
+        runtime.reporter.report_expired_leases(leases)
+        runtime.tally_writer.count_expired_leases(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
             runtime.wake(None)
-        expired = expire.expire_waiting(using=runtime.using) if expire.not_started_in_time in due else []
-        runtime.reporter.jobs_expired(expired)
-        freed = self._free_stranded()  # first, as it may cancel jobs that have children
+        expired = expire.expire_waiting(using=runtime.using) if expire.expired_job_queries in due else []
+        runtime.reporter.report_expired_jobs(expired)
+        freed = self._free_stranded_children()  # first, as it may cancel jobs that have children
         # The precheck's result is still valid: a parent that has ended since then was already flagged, or had
         # a fresh latch.
-        swept = self._latches.sweep(using=runtime.using) if unswept in due or freed else Swept(False, False)
-        if sequences.unswept in due:
+        swept = (
+            self._latches.sweep(using=runtime.using)
+            if sweep_queries in due or freed
+            else SweepResult(False, False)
+        )
+        if sequences.sweep_querysets in due:
             advanced = self._sequences.sweep(using=runtime.using)
-            swept = Swept(unblocked=swept.unblocked or advanced.unblocked, more=swept.more or advanced.more)
+            swept = SweepResult(
+                unblocked=swept.unblocked or advanced.unblocked, more=swept.more or advanced.more
+            )
         others = [each.sweep() for each in self._add_ons if each.sweeps_for in (None, *due)]
         self._was_cut_short = swept.more or any(each.more for each in others)
-        rewound = self._clock_watch.rewind()
+        rewound = self._clock_watch.rewind_if_due()
         if freed or swept.unblocked or rewound or any(each.woke for each in others):
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
-        self._writers.look_if_due()
+        self._multi_writer_check.check_if_due()
         more = self._was_cut_short or (runtime.options.drain and self._clock_watch.is_under_way)
-        return more or expire.SLICE in (len(leases), len(expired))
+        return more or expire.BATCH_SIZE in (len(leases), len(expired))
 
-    def _expire(self) -> list[expire.ExpiredLease]:
+    def _expire_leases(self) -> list[expire.ExpiredLease]:
         """End attempts whose leases have expired. End their sessions first, which may lock the jobs' rows."""
         using = self._runtime.using
         first = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
         if self._end_sessions(first):
-            self._runtime.exited.wait(ENDED_WITHIN)
+            self._runtime.exited.wait(SESSION_END_WAIT_SECONDS)
         leases = expire.expire(jitter=clock.random, using=using)
         self._end_sessions([lease.key for lease in leases if lease.key not in first])
         return leases
@@ -108,7 +121,7 @@ class Chores:
         """
         log = self._runtime.reporter.log
         try:
-            count = attempt_sessions.end(keys, using=self._runtime.using)
+            count = attempt_sessions.terminate_sessions(keys, using=self._runtime.using)
         except DatabaseError as error:
             if keys != self._not_ended:
                 log(
@@ -116,7 +129,7 @@ class Chores:
                     "action=sessions_not_ended error=%s: a transaction of an abandoned attempt may keep its "
                     "locks. Let all workers log in as one user, or let their users end each other's "
                     "sessions. Behind a proxy for MySQL, give them a direct connection with --database",
-                    one_line(error),
+                    one_line_message(error),
                 )
             self._not_ended = keys
             return False
@@ -124,19 +137,21 @@ class Chores:
             log(logging.INFO, "action=sessions_ended count=%s: their attempts' leases had run out", count)
         return bool(count)
 
-    def _free_stranded(self) -> bool:
+    def _free_stranded_children(self) -> bool:
         """Check the next batch of waiting jobs if it is due, and return whether any stranded job was freed.
 
         A drain checks all batches, because the next drain would start with the first batch again.
         """
         runtime, any_freed = self._runtime, False
-        while clock.monotonic() >= self._walk_at:
+        while clock.monotonic() >= self._next_stranded_scan_at:
             # Set first, so that a failing batch doesn't fail every sweep.
-            self._walk_at = clock.monotonic() + NEXT_WALK
-            freed = self._walk.step(using=runtime.using)
+            self._next_stranded_scan_at = clock.monotonic() + STRANDED_SCAN_SECONDS
+            freed = self._stranded_scan.step(using=runtime.using)
             self._poller.round_at = clock.monotonic()
-            if self._walk.is_under_way:
-                self._walk_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
+            if self._stranded_scan.is_under_way:
+                self._next_stranded_scan_at = clock.monotonic() + (
+                    0.0 if runtime.options.drain else STRANDED_BATCH_SECONDS
+                )
             if freed:
                 any_freed = True
                 runtime.reporter.log(

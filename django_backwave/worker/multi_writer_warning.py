@@ -7,14 +7,19 @@ from collections.abc import Callable
 from django.db import DatabaseError
 
 from django_backwave.store.database import cluster
-from django_backwave.store.database.cluster import HARM, ONE_NODE, ONE_PRIMARY, Cluster
-from django_backwave.store.database.errors import in_doubt
+from django_backwave.store.database.cluster import (
+    MULTI_WRITER_RISK,
+    SINGLE_NODE_ADVICE,
+    SINGLE_PRIMARY_ADVICE,
+    Cluster,
+)
+from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.worker import clock
 
-EVERY = 180.0
+CHECK_INTERVAL_SECONDS = 180.0
 
 
-class WritersWatch:
+class MultiWriterCheck:
     """Runs the doctor's check for a multi-writer cluster, in the poller's thread.
 
     The poller must not sleep between two samples, so each check compares with the previous check's sample.
@@ -23,35 +28,41 @@ class WritersWatch:
     def __init__(self, using: str, *, log: Callable[..., None]) -> None:
         self._using, self._log = using, log
         self._due_at = -math.inf
-        self._before: cluster.Commits | None = None
+        self._previous_commits: cluster.RemoteCommitBounds | None = None
 
-    def look_if_due(self) -> None:
+    def check_if_due(self) -> None:
         """Check at startup, and then every few minutes. Raises only if the connection is lost."""
         if clock.monotonic() < self._due_at:
             return
-        self._due_at = clock.monotonic() + EVERY
+        self._due_at = clock.monotonic() + CHECK_INTERVAL_SECONDS
         try:
-            self._look()
+            self._check_cluster()
         except DatabaseError as error:
             # A refused query doesn't affect jobs, and the doctor reports it.
-            if in_doubt(error):
+            if may_have_been_applied(error):
                 raise
 
-    def _look(self) -> None:
-        match cluster.cluster_of(self._using):
+    def _check_cluster(self) -> None:
+        match cluster.detect_cluster(self._using):
             case Cluster.MULTI_PRIMARY_GROUP:
-                self._log(logging.ERROR, "action=several_writers cluster=group: %s", f"{HARM}. {ONE_PRIMARY}")
+                self._log(
+                    logging.ERROR,
+                    "action=several_writers cluster=group: %s",
+                    f"{MULTI_WRITER_RISK}. {SINGLE_PRIMARY_ADVICE}",
+                )
             case Cluster.GALERA:
-                self._compare(cluster.commits(self._using))
+                self._compare_galera_commits(cluster.read_remote_commits(self._using))
 
-    def _compare(self, after: cluster.Commits | None) -> None:
-        before, self._before = self._before, after
-        if count := cluster.by_others(before, after):
+    def _compare_galera_commits(self, after: cluster.RemoteCommitBounds | None) -> None:
+        before, self._previous_commits = self._previous_commits, after
+        if count := cluster.count_remote_commits(before, after):
             self._log(
                 logging.WARNING,
                 "action=several_writers cluster=galera commits=%s: %s",
                 count,
-                f"other nodes commit too. If they write to this database, {HARM}. {ONE_NODE}",
+                f"other nodes commit too. If they write to this database, {MULTI_WRITER_RISK}. {SINGLE_NODE_ADVICE}",
             )
         elif after and (before is None or before.epoch != after.epoch):
-            self._due_at = clock.monotonic() + cluster.WATCH  # this was the first sample, so check again soon
+            self._due_at = (
+                clock.monotonic() + cluster.MIN_SAMPLE_SECONDS
+            )  # this was the first sample, so check again soon

@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.client import registry
-from django_backwave.core.driver.dispatch import is_lanes
+from django_backwave.core.driver.dispatch import is_lanes_name
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import (
-    Chore,
-    ChoreDone,
     Claim,
     ClaimAnswered,
     CommandFailed,
     Event,
+    MaintenanceDone,
+    MaintenanceTask,
     ReleaseUnknown,
     Scan,
     Scanned,
@@ -28,31 +28,31 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.store.claim.claim import claim, scan
-from django_backwave.store.claim.release import holds_unknown, release_unknown
+from django_backwave.store.claim.release import has_unknown_leases, release_unknown_leases
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
-from django_backwave.store.database.errors import one_line
-from django_backwave.store.engines import engine
-from django_backwave.store.reads.drain import left_undone
+from django_backwave.store.database.errors import one_line_message
+from django_backwave.store.engines import get_engine
+from django_backwave.store.reads.drain import find_undone_job
 from django_backwave.store.settle.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
-from django_backwave.worker.database.reconnect import after_error, tidy
-from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.reconnect import drop_if_unusable_after, refresh_connection
+from django_backwave.worker.database.sessions import configure_worker_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.lanes import Lanes
-from django_backwave.worker.maintenance import Chores
+from django_backwave.worker.maintenance import Maintenance
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
 #: The longest wait for events, because the watchdog expects regular rounds. It equals the longest wait for a
 #: scan at the default ``POLL``, so that an idle poller wakes only once per scan.
-LONGEST_WAIT = 1.25
+MAX_WAIT_SECONDS = 1.25
 
 #: The shortest sleep to collect more reports. A shorter one would save no wakeup.
-SHORTEST_REST = 0.002
+MIN_GATHER_SECONDS = 0.002
 
 
 class Poller(Watched):
@@ -65,7 +65,7 @@ class Poller(Watched):
         add_ons: Sequence[AddOn],
         *,
         lanes: Lanes,
-        failover: outages.Failover,
+        failover: outages.FailoverDetector,
     ) -> None:
         super().__init__("poller")
         self._runtime = runtime
@@ -75,33 +75,33 @@ class Poller(Watched):
         self._failover = failover
         self._poller_queue = runtime.poller_queue
         self._throttle = WriteThrottle(runtime.using)
-        self._chores = Chores(runtime, add_ons, feed=attempts.feed, poller=self)
-        self._can_combine = engine(runtime.using).settle_and_claim is not None
+        self._maintenance = Maintenance(runtime, add_ons, feed=attempts.feed, poller=self)
+        self._can_combine = get_engine(runtime.using).settle_and_claim is not None
         self._failing: set[str] = set()  # the kinds of command that have failed since the last recovery
-        self.left_nothing = False  # set at the end of a drain if no due job was left undone
+        self.is_drain_complete = False  # set at the end of a drain if no due job was left undone
 
     def run(self) -> None:
         """Run rounds until the worker has exited."""
         runtime = self._runtime
         self._poller_queue.poller = threading.current_thread()  # commands from this thread need no wakeup
-        own_connection(runtime.using, lease=runtime.options.lease, name=self.name)
+        configure_worker_connection(runtime.using, lease=runtime.options.lease, name=self.name)
         try:
             while not runtime.exited.is_set():
-                self._round()
-            if self._attempts.ask(lambda driver: driver.drained):
-                self._check_drain()
+                self._run_round()
+            if self._attempts.query_driver(lambda driver: driver.drained):
+                self._verify_drain_complete()
         finally:
             drop_connection(runtime.using)
-            self._chores.close()
+            self._maintenance.close()
 
-    def _check_drain(self) -> None:
+    def _verify_drain_complete(self) -> None:
         """Log an error if the drain has left due jobs undone.
 
         Only the database can tell, because another process may have run or handed back the same jobs.
         """
         runtime, names = self._runtime, registry.served_names()
         try:
-            left = left_undone(
+            left = find_undone_job(
                 runtime.options.serves,
                 names=names,
                 unable=set(names) - set(self._attempts.served_names()),
@@ -112,7 +112,7 @@ class Poller(Watched):
             line = "action=drain_incomplete error=%s: the worker can't tell whether all due jobs have run"
             runtime.reporter.log(logging.ERROR, line, type(error).__name__)
             return
-        self.left_nothing = left is None
+        self.is_drain_complete = left is None
         if left is not None:
             runtime.reporter.log(
                 logging.ERROR,
@@ -121,60 +121,65 @@ class Poller(Watched):
                 *left,
             )
 
-    def _round(self) -> None:
+    def _run_round(self) -> None:
         """Feed the queued events to the driver, and execute one command.
 
         Each result may lead to another command, so a loop over all commands could starve the events.
         """
         runtime, commands = self._runtime, self._poller_queue.commands
         # Let reports accumulate: waking up for each quick job would cost more than the rest of its handling.
-        if not commands and (seconds := self._attempts.ask(Driver.gather_for)) >= SHORTEST_REST:
+        if (
+            not commands
+            and (seconds := self._attempts.query_driver(Driver.event_batching_seconds)) >= MIN_GATHER_SECONDS
+        ):
             runtime.exited.wait(seconds)
-        for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
+        for event in self._poller_queue.take_events(0.0 if commands else self._idle_seconds()):
             match event:
                 case Woken(_, str(queue), lane) if lane and runtime.options.serves(queue):
-                    self._lanes.heard(queue, lane)
+                    self._lanes.add_notified_lane(queue, lane)
             self._attempts.feed(event)
         self.connection = connections[runtime.using]  # the watchdog cuts this connection if it hangs
-        runtime.confirmations.answer(runtime.using)
-        tidy(runtime.using)
+        runtime.confirmations.confirm_if_asked(runtime.using)
+        refresh_connection(runtime.using)
         if commands and not runtime.exited.is_set():
             self.connection = connections[runtime.using]  # the connection may just have been replaced
             if self._failing:  # the server may have ended the idle session during the backoff
                 drop_if_dead(runtime.using)
             # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.
-            with runtime.write_lock.held(), self._throttle.writing():
-                events = self._carry_out(commands.popleft())
+            with runtime.write_lock.hold(), self._throttle.measure_writes():
+                events = self._execute_with_recovery(commands.popleft())
             for event in events:
                 self._attempts.feed(event)
-            runtime.exited.wait(self._throttle.rest())
+            runtime.exited.wait(self._throttle.pause_seconds())
         self.round_at = clock.monotonic()
 
     def _idle_seconds(self) -> float:
-        wake_at = self._attempts.ask(lambda driver: driver.wake_at(clock.monotonic()))
-        return min(LONGEST_WAIT, wake_at - clock.monotonic())
+        wake_at = self._attempts.query_driver(lambda driver: driver.wake_at(clock.monotonic()))
+        return min(MAX_WAIT_SECONDS, wake_at - clock.monotonic())
 
-    def _carry_out(self, command: StoreCommand) -> list[Event]:
+    def _execute_with_recovery(self, command: StoreCommand) -> list[Event]:
         """Execute a command, and return the resulting events. An error becomes ``CommandFailed`` events."""
         combined = self._pop_claim_to_combine() if isinstance(command, Settle) else None
         sent = [command] if combined is None else [command, combined]
         sent_at = clock.monotonic()  # the driver measures leases and a scan's duration from this time
         try:
-            self._failover.follow(connections[self._runtime.using])  # connects, and checks for lost commits
+            self._failover.connect_and_check(
+                connections[self._runtime.using]
+            )  # connects, and checks for lost commits
             if isinstance(command, Settle) and combined is not None:
                 events = self._settle_and_claim(command, combined, sent_at)
             else:
-                events = [self._answer(command, sent_at)]
+                events = [self._execute_command(command, sent_at)]
         except Exception as error:
             # The driver keeps the reports and retries later. Exiting would not help, because the next worker
             # would get the same error.
-            self._failed(command, error)
+            self._handle_command_error(command, error)
             return [CommandFailed(clock.monotonic(), each) for each in sent]
         # Only the success of a kind of command that had failed proves a recovery. For example, scans still
         # work on a full disk.
-        if self._failing and not self._failing.isdisjoint(map(_name, sent)):
+        if self._failing and not self._failing.isdisjoint(map(_command_name, sent)):
             self._failing.clear()
-            self._runtime.database_is_back()
+            self._runtime.notify_database_recovered()
             self._runtime.reporter.log(logging.INFO, "action=database_back worker=%s", self._runtime.name)
         return events
 
@@ -182,14 +187,14 @@ class Poller(Watched):
         """Remove and return the next command, if it is a claim that can share a statement with a settle."""
         commands = self._poller_queue.commands
         following = commands[0] if self._can_combine and commands else None
-        if not isinstance(following, Claim) or is_lanes(following.queue):
+        if not isinstance(following, Claim) or is_lanes_name(following.queue):
             return None
         commands.popleft()
         return following
 
     def _settle_and_claim(self, settling: Settle, claiming: Claim, sent_at: float) -> list[Event]:
         runtime = self._runtime
-        request = ClaimRequest.of(claiming, lease=runtime.options.lease)
+        request = ClaimRequest.from_command(claiming, lease=runtime.options.lease)
         verdicts, result = settle_and_claim(
             settling.reports,
             request,
@@ -197,27 +202,29 @@ class Poller(Watched):
             unroutable_grace=runtime.unroutable_grace,
             using=runtime.using,
         )
-        return [Settled(clock.monotonic(), verdicts), self._claimed(claiming, request, result, sent_at)]
+        return [Settled(clock.monotonic(), verdicts), self._finish_claim(claiming, request, result, sent_at)]
 
-    def _answer(self, command: StoreCommand, sent_at: float) -> Event:
+    def _execute_command(self, command: StoreCommand, sent_at: float) -> Event:
         """Call the store's function for a command, and return its result as an event for the driver."""
         runtime = self._runtime
         worker, using = runtime.name, runtime.using
         match command:
             case Scan(queues):
                 # Sweep first, or ``--drain`` would exit before the sweep has made jobs due.
-                self._chores.sweep_if_draining()
+                self._maintenance.sweep_if_draining()
                 due, may_have_lanes = scan(queues, using=using)
                 # The driver treats a queue's lanes, where its limited jobs wait, as one more queue.
                 due |= self._lanes.scan(queues, may_have_lanes=may_have_lanes)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
-                request = ClaimRequest.of(command, lease=runtime.options.lease)
-                if is_lanes(command.queue):
+                request = ClaimRequest.from_command(command, lease=runtime.options.lease)
+                if is_lanes_name(command.queue):
                     return self._lanes.claim(request).as_event(
                         command, sent_at=sent_at, now=clock.monotonic()
                     )
-                return self._claimed(command, request, claim(request, worker=worker, using=using), sent_at)
+                return self._finish_claim(
+                    command, request, claim(request, worker=worker, using=using), sent_at
+                )
             case Settle(reports):
                 grace = runtime.unroutable_grace
                 verdicts = settle(reports, worker=worker, unroutable_grace=grace, using=using)
@@ -225,16 +232,16 @@ class Poller(Watched):
             case ReleaseUnknown(known):
                 # Hand back this worker's leases that the driver doesn't know of. They exist if the reply to a
                 # claim was lost.
-                released = release_unknown(known, worker=worker, using=using)
-                self._lanes.handed_back(released)
-                more = holds_unknown(known, worker=worker, using=using)  # locked rows were skipped
+                released = release_unknown_leases(known, worker=worker, using=using)
+                self._lanes.refund_starts(released)
+                more = has_unknown_leases(known, worker=worker, using=using)  # locked rows were skipped
                 if released:
                     runtime.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
-                return ChoreDone(clock.monotonic(), command, more=more)
-            case Chore():  # one bounded batch of the sweep or of the prune
-                return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
+                return MaintenanceDone(clock.monotonic(), command, more=more)
+            case MaintenanceTask():  # one bounded batch of the sweep or of the prune
+                return MaintenanceDone(clock.monotonic(), command, more=self._maintenance.run_batch(command))
 
-    def _claimed(
+    def _finish_claim(
         self, command: Claim, request: ClaimRequest, result: ClaimResult, sent_at: float
     ) -> ClaimAnswered:
         """Log the expired jobs that a claim has found, and return the claim's event.
@@ -243,23 +250,23 @@ class Poller(Watched):
         one enqueued before its limit was declared, were leased. They move to their lanes here instead of
         running.
         """
-        self._runtime.reporter.jobs_expired(result.expired)
+        self._runtime.reporter.report_expired_jobs(result.expired)
         result = self._lanes.move_to_lanes(result, request)
         return result.as_event(command, sent_at=sent_at, now=clock.monotonic())
 
-    def _failed(self, command: StoreCommand, error: Exception) -> None:
-        self._failing.add(_name(command))
-        outages.met(error, self._runtime.using)  # all threads reconnect, in case of a failover
-        after_error(error, self._runtime.using)
+    def _handle_command_error(self, command: StoreCommand, error: Exception) -> None:
+        self._failing.add(_command_name(command))
+        outages.record_error(error, self._runtime.using)  # all threads reconnect, in case of a failover
+        drop_if_unusable_after(error, self._runtime.using)
         self._runtime.reporter.log(
             logging.WARNING,
             "action=database_trouble command=%s error=%s: %s",
-            _name(command),
+            _command_name(command),
             type(error).__name__,
-            one_line(error),
+            one_line_message(error),
             exc_info=None if isinstance(error, DatabaseError | InterfaceError) else error,
         )
 
 
-def _name(command: StoreCommand) -> str:
-    return command.name if isinstance(command, Chore) else type(command).__name__
+def _command_name(command: StoreCommand) -> str:
+    return command.name if isinstance(command, MaintenanceTask) else type(command).__name__

@@ -29,7 +29,7 @@ class PollerQueue:
         if threading.current_thread() is not self.poller:
             self._events.put(Tick(clock.monotonic()))
 
-    def events(self, timeout: float) -> list[Event]:
+    def take_events(self, timeout: float) -> list[Event]:
         """Wait up to ``timeout`` seconds, and return all queued events, or else a ``Tick``.
 
         All reports are combined into one ``Finished`` event. A caller other than the poller may take the

@@ -65,9 +65,9 @@ class StartupContext:
         If ``owns_process`` is false, the caller may be a request or a test, whose tenant or language must not
         reach every job. Only the script prefix and the decimal context are captured then.
         """
-        setters = [*_script_prefix(), *_decimal_context()]
+        setters = [*_script_prefix_setters(), *_decimal_context_setters()]
         if owns_process:
-            setters += [*_django_locals(), *_immutable_variables()]
+            setters += [*_django_locals_setters(), *_immutable_variable_setters()]
         return cls(*setters)
 
     def apply(self) -> None:
@@ -75,7 +75,7 @@ class StartupContext:
         for setter in self._setters:
             setter()
 
-    def for_job(self, base: Context) -> Context:
+    def copy_for_job(self, base: Context) -> Context:
         """Copy a slot's context and apply the snapshot, so that one job's changes don't reach the next."""
         context = base.copy()
         if self._setters:
@@ -87,13 +87,13 @@ class StartupContext:
 current = StartupContext()
 
 
-def remember(*, owns_process: bool) -> None:
+def capture_current(*, owns_process: bool) -> None:
     """Set ``current``. Call this after the project's modules are imported, and before any thread starts."""
     global current
     current = StartupContext.capture(owns_process=owns_process)
 
 
-def _script_prefix() -> Iterator[_Setter]:
+def _script_prefix_setters() -> Iterator[_Setter]:
     prefix = get_script_prefix()
     if prefix == "/":  # under WSGI, Django sets it only in the threads of requests
         prefix = settings.FORCE_SCRIPT_NAME or "/"
@@ -101,7 +101,7 @@ def _script_prefix() -> Iterator[_Setter]:
         yield partial(set_script_prefix, prefix)
 
 
-def _decimal_context() -> Iterator[_Setter]:
+def _decimal_context_setters() -> Iterator[_Setter]:
     """Yield a setter for the decimal context, if the project has customised it.
 
     Options at Python's default are taken from ``DefaultContext``, which the project may have changed after
@@ -115,7 +115,7 @@ def _decimal_context() -> Iterator[_Setter]:
         yield lambda: decimal.setcontext(chosen.copy())
 
 
-def _django_locals() -> Iterator[_Setter]:
+def _django_locals_setters() -> Iterator[_Setter]:
     if (urlconf := get_urlconf()) is not None:
         yield partial(set_urlconf, urlconf)
     if settings.TIME_ZONE and (zone := timezone.get_current_timezone()) != timezone.get_default_timezone():
@@ -124,7 +124,7 @@ def _django_locals() -> Iterator[_Setter]:
         yield partial(translation.activate, language)
 
 
-def _immutable_variables() -> Iterator[_Setter]:
+def _immutable_variable_setters() -> Iterator[_Setter]:
     for variable, value in copy_context().items():
         if _is_immutable(value) and not variable.name.startswith("backwave_"):
             yield partial(variable.set, value)

@@ -8,10 +8,10 @@ from contextlib import ExitStack, suppress
 from django_backwave.worker import startup_context
 
 #: The Sentry trace that the worker's own threads continue. It is marked as not sampled.
-QUIET_TRACE = "bac" * 10 + "00"
+UNSAMPLED_TRACE_ID = "bac" * 10 + "00"
 
 
-def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
+def untraced_thread(name: str, body: Callable[[], None]) -> threading.Thread:
     """Return an unstarted thread in which Sentry and OpenTelemetry record nothing automatically."""
 
     def run() -> None:
@@ -19,13 +19,13 @@ def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
         startup_context.current.apply()
         with ExitStack() as stack:
             with suppress(Exception):  # an incompatible tracing library must not stop a worker
-                _hush(stack)
+                _suppress_tracing(stack)
             body()
 
     return threading.Thread(target=run, name=f"backwave-{name}", daemon=True)
 
 
-def own_baggage() -> dict[str, str]:
+def sentry_baggage_header() -> dict[str, str]:
     """Return the header with the project's Sentry organisation, which ``strict_trace_continuation`` needs.
 
     The organisation comes from Sentry's options, never from a request.
@@ -35,16 +35,19 @@ def own_baggage() -> dict[str, str]:
     return {"baggage": f"sentry-org_id={organisation}"} if organisation else {}
 
 
-def quiet_headers() -> dict[str, str]:
+def unsampled_trace_headers() -> dict[str, str]:
     """Return the headers of a trace that Sentry doesn't sample, or an empty dict if Sentry isn't loaded."""
     with suppress(Exception):  # Sentry isn't loaded, or is too old
-        return {"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0", **own_baggage()}
+        return {
+            "sentry-trace": f"{UNSAMPLED_TRACE_ID}-{UNSAMPLED_TRACE_ID[:16]}-0",
+            **sentry_baggage_header(),
+        }
     return {}
 
 
-def _hush(stack: ExitStack) -> None:
+def _suppress_tracing(stack: ExitStack) -> None:
     if otel := sys.modules.get("opentelemetry.context"):
         otel.attach(otel.set_value(otel._SUPPRESS_INSTRUMENTATION_KEY, True))
     if sentry := sys.modules.get("sentry_sdk"):
         stack.enter_context(sentry.isolation_scope())
-        sentry.continue_trace(quiet_headers())
+        sentry.continue_trace(unsampled_trace_headers())

@@ -15,7 +15,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_backwave import schedules
-from django_backwave.core.tally import Kind, minute_of
+from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.store import tally
 from shop import jobs
 from shop.models import Order
@@ -43,12 +43,12 @@ def add_history(*, days: int) -> None:
     """Count the attempts of some days, at whose end the gateway is in trouble."""
     counts = _attempts(minute_of(timezone.now()), days)
     sums = {kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01] for kind, count in counts if count}
-    tally.add(sums, using="default")
-    for _ in range(len(sums) // tally.SLICE + 1):
+    tally.add_counts(sums, using="default")
+    for _ in range(len(sums) // tally.ROLL_UP_BATCH_SIZE + 1):
         tally.roll_up(using="default")
 
 
-def _attempts(now: int, days: int) -> Iterator[tuple[Kind, int]]:
+def _attempts(now: int, days: int) -> Iterator[tuple[TallyKey, int]]:
     chance = random.Random(1)
     for ago in [*range(180), *range(180, days * 1440, 10)]:
         load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
@@ -60,4 +60,7 @@ def _attempts(now: int, days: int) -> Iterator[tuple[Kind, int]]:
             (jobs.tell_customer, 60, 7, ""),
         ):
             outcome = "failed" if error else "succeeded"
-            yield Kind(now - ago, task.job_name, task.queue_name, outcome, error, bucket), round(rate * load)
+            yield (
+                TallyKey(now - ago, task.job_name, task.queue_name, outcome, error, bucket),
+                round(rate * load),
+            )

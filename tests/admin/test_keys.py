@@ -148,7 +148,7 @@ def test_no_count_is_full_and_each_page_is_as_dear(superuser):
 
 
 def test_a_bound_is_told(superuser, monkeypatch):
-    monkeypatch.setattr(filters, "MOST_KEYED", 2)
+    monkeypatch.setattr(filters, "MAX_KEYED_JOBS", 2)
     _, second, third = (generation() for _ in range(3))
 
     response, found = listed(superuser, key="receipt:7", queue="default")
@@ -197,7 +197,7 @@ def test_a_job_without_a_key_says_nothing_of_it(superuser):
 
 
 def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatch):
-    monkeypatch.setattr(key_panel, "MOST", 2)
+    monkeypatch.setattr(key_panel, "MAX_GENERATIONS", 2)
     jobs = [generation() for _ in range(3)]
 
     key, text = page_of(superuser, jobs[0])
@@ -221,7 +221,7 @@ def test_until_when_a_key_is_remembered(superuser, forget_at, said):
 
 def test_the_last_generation_may_have_been_pruned(superuser):
     old, last = generation(), generation(state=JobState.DEAD_LETTERED)
-    existing_jobs.remember_outcomes([last.pk], using="default")
+    existing_jobs.record_final_states([last.pk], using="default")
     last.delete()
 
     leads_to = dict(page_of(superuser, old)[0].facts)["Leads to"]
@@ -557,7 +557,7 @@ def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser
 
 
 def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.LOOKS", 0)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_SCANS", 0)
     generation(state=JobState.DEAD_LETTERED), generation()
 
     page = submit(superuser, ask_for_all(superuser))
@@ -575,7 +575,7 @@ def test_run_again_warns_of_an_old_generation_too(superuser):
 
 
 def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.outdated_generations.MOST", 2)
+    monkeypatch.setattr("django_backwave.admin.jobs.outdated_generations.MAX_ROWS", 2)
     for key in "abc":
         generation(key, state=JobState.DEAD_LETTERED)
         Job.objects.filter(pk=generation(key).pk).delete()

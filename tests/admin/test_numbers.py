@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_backwave.admin.limits import NumbersForm
-from django_backwave.admin.schedules.forms import StoredForm
+from django_backwave.admin.limits import LimitOverrideForm
+from django_backwave.admin.schedules.forms import StoredScheduleForm
 
 
 @pytest.mark.parametrize(
@@ -11,18 +11,18 @@ from django_backwave.admin.schedules.forms import StoredForm
     [("at_once", "1.000", 1000), ("starts", "5.000", 5000), ("per", "3.600", 3600)],
 )
 def test_a_limit_asks_again(field, typed, plain):
-    form = NumbersForm({"at_once": "1", "starts": "1", "per": "1", field: typed})
+    form = LimitOverrideForm({"at_once": "1", "starts": "1", "per": "1", field: typed})
 
     assert f"{typed} can be read in two ways. Write {plain} if" in form.errors[field][0]
 
 
 def test_a_schedule_asks_again():
-    assert "Write 1000 if" in StoredForm({"catch_up": "1.000"}, None).errors["catch_up"][0]
+    assert "Write 1000 if" in StoredScheduleForm({"catch_up": "1.000"}, None).errors["catch_up"][0]
 
 
 def test_a_stored_fraction_is_shown_so_that_it_is_taken_back():
-    shown = NumbersForm(initial={"per": 1.125})["per"].value()
-    form = NumbersForm({"starts": "1", "per": shown})
+    shown = LimitOverrideForm(initial={"per": 1.125})["per"].value()
+    form = LimitOverrideForm({"starts": "1", "per": shown})
 
     assert form.is_valid()
     assert form.numbers.per == 1.125

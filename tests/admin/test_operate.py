@@ -355,8 +355,8 @@ def test_another_database_and_another_language(superuser):
 
 @pytest.fixture
 def small(monkeypatch):
-    monkeypatch.setattr(bulk, "SLICE", 2)
-    monkeypatch.setattr(pages, "SLICES", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
+    monkeypatch.setattr(pages, "MAX_BATCHES", 2)
 
 
 def form_of(response):
@@ -397,7 +397,7 @@ def test_the_number_is_stated_before_anything_is_done(superuser, monkeypatch):
     assert "<strong>3 jobs</strong>" in page
     assert "Name contains" in page
     assert "No filter is set" in superuser.get(url("job", "matching_cancel")).content.decode()
-    monkeypatch.setattr(bulk, "MOST_COUNTED", 2)
+    monkeypatch.setattr(bulk, "MAX_COUNTED", 2)
     page = superuser.get(url("job", "matching_cancel") + "?queue=mail").content.decode()
     assert "At least 2 jobs" in page
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 0
@@ -476,12 +476,12 @@ def test_all_that_match_are_those_that_the_user_sees(superuser, rf):
     request.session, request._messages = {}, CookieStorage(request)
     admin = OfOneTenant(Job, site)
 
-    pages.matching_view(request, admin, CANCEL)
+    pages.bulk_operation_view(request, admin, CANCEL)
 
     assert (row(mine).state, row(other).state) == (JobState.CANCELLED, JobState.READY)
     request.GET = {"refused": ""}
     with pytest.raises(PermissionDenied):
-        pages.matching_view(request, admin, CANCEL)
+        pages.bulk_operation_view(request, admin, CANCEL)
 
 
 def test_nothing_matches(superuser):

@@ -10,14 +10,14 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.test import Client, override_settings
 
-from django_backwave.core.outcome import SHUTDOWN_CAUSE, Failed, timed_out
+from django_backwave.core.outcome import SHUTDOWN_CAUSE, Failed, timeout_outcome
 from django_backwave.core.policy import Backoff
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Worker
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
-from django_backwave.store.running.heartbeat import announce
+from django_backwave.store.running.heartbeat import register_worker
 from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
 from tests.factories import ERROR, NOW, WORKER, claimed, contents, lapsed, ready, send
 from tests.factories import report as report_of
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 def job():
     """Lay out one of everything, and return the job that operators have dealt with."""
     now = datetime.now(UTC)
-    announce(
+    register_worker(
         name=WORKER,
         host="host",
         pid=1,
@@ -207,10 +207,12 @@ def test_unknown_jobs_lead_back_with_a_message(superuser, job):
         assert "exist. Perhaps it was deleted?" in response.content.decode()
 
 
-@pytest.mark.parametrize("outcome", [Failed(ERROR, delay=600.0), timed_out(30)], ids=["retry", "time-out"])
+@pytest.mark.parametrize(
+    "outcome", [Failed(ERROR, delay=600.0), timeout_outcome(30)], ids=["retry", "time-out"]
+)
 def test_a_failed_job_with_tries_left_says_when_it_runs_next(superuser, outcome):
     job = claimed(now=None, backoff=Backoff(base=600, cap=600, jitter=0))
-    assert send(report_of(job, outcome), now=None) == [Verdict.APPLIED]
+    assert send(report_of(job, outcome), now=None) == [SettleVerdict.APPLIED]
 
     page = superuser.get(url("job", "change", job.job_id)).context["page"]
 
@@ -283,7 +285,7 @@ def test_links_lead_only_where_one_may_go(db):
 
 
 def test_workers_are_alive_or_silent(viewer, job):
-    announce(
+    register_worker(
         name="old:1:x",
         host="old",
         pid=1,

@@ -108,7 +108,7 @@ QUERIES = {
 )
 def test_every_row_once_there_and_back(superuser, crowd, monkeypatch, query, window):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
-    monkeypatch.setattr(paging, "WINDOW", window)
+    monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", window)
     key, reverse, filters = QUERIES[query]
 
     there, back = walk(superuser, query)
@@ -158,7 +158,7 @@ def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
 
 
 def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MOST_TRACKS", 3)
+    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", 3)
 
     there, _ = walk(superuser, "?state=ready")
 
@@ -166,7 +166,7 @@ def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
 
 
 def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
-    monkeypatch.setattr(paging, "WINDOW", 3)
+    monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 3)
     hit = ready(name="shop.rare")
     for _ in range(5):
         ready()

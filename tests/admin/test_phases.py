@@ -51,8 +51,8 @@ def shown(client, **query):
 
 @pytest.mark.parametrize("most_tracks", [60, 1], ids=["few queues", "many queues"])
 def test_each_phase_has_a_tab_and_a_list(viewer, jobs, monkeypatch, most_tracks):
-    monkeypatch.setattr(job_list, "MOST_TRACKS", most_tracks)
-    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MOST_TRACKS", most_tracks)
+    monkeypatch.setattr(job_list, "MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
+    monkeypatch.setattr("django_backwave.admin.jobs.index_choice.MAX_QUEUE_PRIORITY_PAIRS", most_tracks)
     claimed()
 
     assert tabs(viewer) == ["2", "3", "4"]
@@ -77,8 +77,8 @@ def test_all_jobs_become_due_in_time(viewer, jobs, clock):
 
 
 def test_a_backlog_hides_no_retries_and_cut_off_counts_say_so(viewer, monkeypatch):
-    monkeypatch.setattr(job_list, "MOST_COUNTED", 2)
-    monkeypatch.setattr(job_list, "MOST_SEEN", 2)
+    monkeypatch.setattr(job_list, "MAX_COUNTED", 2)
+    monkeypatch.setattr(job_list, "MAX_SCANNED", 2)
     ended(FAILED, queue="a"), ended(FAILED, queue="b"), ready(queue="a")
     for _ in range(5):
         ready(queue="a", run_after=after(3600))

@@ -11,7 +11,7 @@ from django.utils.html import strip_tags
 
 from django_backwave import Snooze, job
 from django_backwave.admin.common import used_features
-from django_backwave.admin.jobs.tracebacks import shortened
+from django_backwave.admin.jobs.tracebacks import shorten_traceback
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import url
@@ -56,13 +56,15 @@ def test_a_traceback_keeps_the_projects_frames_and_is_never_left_without_any():
 
     ours, celerys = frame("/v/django_backwave/worker/x.py"), frame("/v/site-packages/celery/app/trace.py")
     own = frame("/srv/celery/tasks.py") + frame("/srv/django_backwave/example_project/jobs.py")
-    assert shortened(f"Top\n{ours}{celerys}{own}Error: it\n", message="it") == f"Top\n{own}Error"
-    assert shortened(f"Top\n{ours}Error\n", message="") == f"Top\n{ours}Error\n"
+    assert shorten_traceback(f"Top\n{ours}{celerys}{own}Error: it\n", message="it") == f"Top\n{own}Error"
+    assert shorten_traceback(f"Top\n{ours}Error\n", message="") == f"Top\n{ours}Error\n"
     try:
         run_jobs(limit=0)
     except ValueError as error:
         group = "".join(traceback.format_exception(ExceptionGroup("several", [error])))
-    assert [each in shortened(group, message="") for each in ("_check_limit", "run_jobs(limit=0)")] == [
+    assert [
+        each in shorten_traceback(group, message="") for each in ("_check_limit", "run_jobs(limit=0)")
+    ] == [
         False,
         True,
     ]

@@ -13,7 +13,7 @@ from django.utils.html import strip_tags
 
 from django_backwave import JobState, operations
 from django_backwave.admin.jobs import index_choice
-from django_backwave.admin.jobs.list_cells import arguments_line
+from django_backwave.admin.jobs.list_cells import format_arguments
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import job_list as reads
@@ -74,7 +74,7 @@ def limit_to(monkeypatch, **condition):
     ],
 )
 def test_arguments_are_one_short_line(payload, line):
-    assert arguments_line(payload) == line
+    assert format_arguments(payload) == line
 
 
 @pytest.mark.parametrize("page", ["changelist", "matching_requeue", "matching_discard", "discard"])
@@ -133,7 +133,7 @@ def test_ids_in_the_reasons_are_links_unless_the_job_is_gone(viewer):
 
 
 def test_counts_are_capped(viewer, monkeypatch):
-    monkeypatch.setattr(reads, "MOST_COUNTED", 2)
+    monkeypatch.setattr(reads, "MAX_COUNTED", 2)
     one(), one(), one(), dead(), dead()
 
     tabs = "0 waiting 2+ due 0 retrying 0 scheduled 0 running 0 succeeded 0 cancelled 2 dead"
@@ -149,8 +149,8 @@ def test_a_limited_login_learns_nothing_of_other_jobs(superuser, monkeypatch):
     assert "after step" not in text
     hints = told(superuser.get(JOBS, {"tag": "secrte", "error": "ValueErorr"}))
     assert [hint[:6] for hint in hints] == ["No rec", "No job"]
-    monkeypatch.setattr(reads, "MOST_SEEN", 1)
-    monkeypatch.setattr("django_backwave.monitoring.reads.job_list.MOST_TRACKS", 1)
+    monkeypatch.setattr(reads, "MAX_SCANNED", 1)
+    monkeypatch.setattr("django_backwave.monitoring.reads.job_list.MAX_QUEUE_PRIORITY_PAIRS", 1)
     assert re.search(r"1 waiting [01]\+ due", words(superuser.get(JOBS)))
 
 
@@ -161,7 +161,7 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
     due, later, limited = one(), ready(run_after=after(60)), in_lane("mail/a")
     behind, held = one(due), one(dead())
     sweep()
-    monkeypatch.setattr("django_backwave.admin.common.paging.WINDOW", 2)
+    monkeypatch.setattr("django_backwave.admin.common.paging.MAX_SCANNED_ROWS", 2)
     dead(), dead()  # a search among the newest jobs would find only these
     expected = {"limited": [limited], "after": [behind, held], "held": [held], "due": [due], "later": [later]}
 
@@ -173,7 +173,7 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
 
 
 def test_of_many_waiting_jobs_some_are_shown_but_a_search_misses_none(viewer, monkeypatch):
-    monkeypatch.setattr(index_choice, "MOST_WAITING", 2)
+    monkeypatch.setattr(index_choice, "MAX_WAITING_IDS", 2)
     jobs = [in_lane("mail/a") for _ in range(4)]
 
     response = viewer.get(JOBS, {"waits": "limited"})
@@ -199,7 +199,7 @@ def test_one_tenant_s_flood_is_cancelled(superuser):
 def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
     superuser, canceller, monkeypatch
 ):
-    monkeypatch.setattr("django_backwave.admin.common.filters.MOST_TAGGED", 1)
+    monkeypatch.setattr("django_backwave.admin.common.filters.MAX_TAGGED_JOBS", 1)
     jobs = [one(tags=[("customer", number)]) for number in ("7", "7", "8")]
     address = url("job", "matching_cancel") + "?tag=customer%3D7"
 
@@ -280,8 +280,8 @@ def test_ticked_jobs_are_discarded_after_a_question(canceller):
 
 
 def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
-    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.SLICES", 1)
-    monkeypatch.setattr("django_backwave.store.operate.bulk.SLICE", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
+    monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
     dead(), clock.advance(seconds=1), dead(), clock.advance(seconds=1)
     address = url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"
     form = form_of(superuser.get(address))

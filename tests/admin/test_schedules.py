@@ -293,4 +293,4 @@ def test_a_skipped_occurrence_is_not_the_last_time(superuser, clock):
 
     facts = dict(superuser.get(at("change", "code:tick")).context["schedule"].facts())
 
-    assert facts["Last time"] == display.instant(Job.objects.get().enqueued_at)
+    assert facts["Last time"] == display.timestamp(Job.objects.get().enqueued_at)

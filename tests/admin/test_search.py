@@ -103,7 +103,7 @@ def test_a_uuid_is_a_jobs_id_or_else_a_value(superuser):
 
 
 def test_the_search_is_bounded(superuser, monkeypatch):
-    monkeypatch.setattr(paging, "WINDOW", 2)
+    monkeypatch.setattr(paging, "MAX_SCANNED_ROWS", 2)
     wanted, *_ = map(with_, (4711, 1, 2))
 
     first = search(superuser, "4711").context["cl"]

@@ -372,7 +372,7 @@ def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
 def broken(request, monkeypatch):
     """Make "other" a PostgreSQL server that refuses connections, or takes them and says nothing."""
     pytest.importorskip("psycopg")
-    monkeypatch.setattr(unresponsive, "ANSWER_IN", 1.0)
+    monkeypatch.setattr(unresponsive, "PROBE_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(unresponsive, "_probes", {})
     with socket.socket() as server, ExitStack() as stack:
         server.bind(("127.0.0.1", 0))
@@ -407,7 +407,9 @@ def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount,
 def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
     mount(SHARDS=["default", "other"])
     both, passed = threading.Barrier(2, timeout=PATIENCE), []
-    monkeypatch.setattr(databases, "unless_silent", lambda alias: nullcontext(passed.append(both.wait())))
+    monkeypatch.setattr(
+        databases, "fail_if_unresponsive", lambda alias: nullcontext(passed.append(both.wait()))
+    )
 
     superuser.get(MAIN)
 

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.ma
 
 @pytest.fixture(autouse=True)
 def no_hurry(monkeypatch):
-    monkeypatch.setattr(workflow, "SECONDS", 3600)
+    monkeypatch.setattr(workflow, "MAX_SEARCH_SECONDS", 3600)
 
 
 def change(results, **columns):
@@ -70,7 +70,7 @@ def test_each_job_shows_the_whole_with_failures_first(viewer):
 
 @pytest.mark.parametrize("side", ["parent", "child"])
 def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkeypatch, side):
-    monkeypatch.setattr(workflow_diagram, "MOST_IDS", 2)
+    monkeypatch.setattr(workflow_diagram, "MAX_SEARCH_IDS", 2)
     siblings = many(4, one() if side == "parent" else None)
     if side == "child":
         one(siblings)
@@ -101,7 +101,7 @@ def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
     assert text.endswith("n06 1 waiting this job n11 1 waiting and 3 more")
 
 
-@pytest.mark.parametrize(("bound", "value"), [("MOST_JOBS", 3), ("SECONDS", -1)])
+@pytest.mark.parametrize(("bound", "value"), [("MAX_JOBS", 3), ("MAX_SEARCH_SECONDS", -1)])
 def test_it_says_when_it_is_cut(viewer, monkeypatch, bound, value):
     middle = chain(7)[3]
     assert "too large" not in picture(viewer, middle)
@@ -130,7 +130,7 @@ def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
 
 @pytest.mark.parametrize("most_ids", [50, 1], ids=["by id", "by parent"])
 def test_ready_jobs_are_counted_by_phase(viewer, monkeypatch, most_ids):
-    monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MOST_IDS", most_ids)
+    monkeypatch.setattr("django_backwave.admin.jobs.workflow_diagram.MAX_SEARCH_IDS", most_ids)
     [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
     parts = change(many(6, fetch), name="resize")
     change(parts[:2], due_at="2999-01-01 00:00Z")

@@ -3,7 +3,7 @@
 import pytest
 from django.core.management import call_command
 
-from django_backwave.alerts.poll import look
+from django_backwave.alerts.poll import poll_alerts
 from tests.monitoring.why.support import serve
 
 
@@ -27,12 +27,12 @@ class Inbox:
             self.clock.advance(seconds=60)
             if is_served:
                 serve(now=self.clock.now)
-            look(rest=54)
-            look(rest=54)
+            poll_alerts(rest=54)
+            poll_alerts(rest=54)
         return self.taken()
 
     def look(self, *, by_cron):
-        assert look(rest=0 if by_cron else 54)
+        assert poll_alerts(rest=0 if by_cron else 54)
         return self.taken()
 
     def cron(self, after=1):

@@ -11,13 +11,13 @@ from django_backwave import GiveUp, Limit, Snooze, job
 from django_backwave.client import registry
 from django_backwave.core.states import PENDING
 from django_backwave.core.steps import StepRecord
-from django_backwave.core.tally import Kind, minute_of
+from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.features.schedules import declared
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 from django_backwave.store import tally
 from django_backwave.store.running import heartbeat
-from django_backwave.testing.loop import _Worker
+from django_backwave.testing.loop import _InlineWorker
 from tests.features.schedules.support import keeper, look
 from tests.monitoring.why.support import serve
 
@@ -102,7 +102,7 @@ class Worker:
         self, clock, queues, slots, *, blocked, keeps_schedules=False, strict=False, using="default"
     ):
         self.clock, self.queues, self.slots, self.blocked, self.using = clock, queues, slots, blocked, using
-        self.loop = _Worker(queues, 1, [], paced=True, replay=False, using=using)
+        self.loop = _InlineWorker(queues, 1, [], paced=True, replay=False, using=using)
         self.name, self.running, self.strict = self.loop._name, [], strict
         self.timetable = keeper() if keeps_schedules else None
 
@@ -139,7 +139,7 @@ class Worker:
             queues=self.queues,
             strict=self.strict,
             names=registry.served_names(),
-            schedules=list(declared.declared()) if self.timetable else None,
+            schedules=list(declared.declared_schedules()) if self.timetable else None,
             concurrency=self.slots,
             using=self.using,
             now=self.clock.now,
@@ -167,8 +167,8 @@ class Worker:
         seconds = (self.clock.now - claimed.claimed_at).total_seconds()
         error = type(run.error).__name__ if run.outcome == "failed" else ""
         bucket = int(seconds * 1000).bit_length()
-        kind = Kind(minute_of(self.clock.now), claimed.name, claimed.queue, run.outcome, error, bucket)
-        tally.add({kind: [1, seconds, 0]}, using=self.using)
+        kind = TallyKey(minute_of(self.clock.now), claimed.name, claimed.queue, run.outcome, error, bucket)
+        tally.add_counts({kind: [1, seconds, 0]}, using=self.using)
 
 
 class Shop:
@@ -190,7 +190,7 @@ class Shop:
         }
         for each in old.values():
             assert not each.running
-            heartbeat.withdraw(each.name, using=each.using)
+            heartbeat.unregister_worker(each.name, using=each.using)
 
     def live(self, minutes, *, step=1, each_step=lambda: None):
         """Let time pass. Nothing happens between two steps."""

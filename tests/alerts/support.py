@@ -21,9 +21,11 @@ class Hurried(AppConfig):
 
         from django_backwave.alerts import add_on, decide
 
-        add_on.FIRST = add_on.EVERY = float(os.environ.get("BACKWAVE_TEST_LOOK_EVERY", "0.2"))
+        add_on.FIRST_POLL_SECONDS = add_on.POLL_INTERVAL_SECONDS = float(
+            os.environ.get("BACKWAVE_TEST_LOOK_EVERY", "0.2")
+        )
         if "BACKWAVE_TEST_STILL" in os.environ:
-            decide.OPENS_AFTER = 0
+            decide.REPORT_AFTER_SECONDS = 0
         after_setup_logger.connect(_add_handlers)
         _add_handlers(logging.root)
 

@@ -102,7 +102,7 @@ def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
 
 
 def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
-    monkeypatch.setattr(metrics, "MOST_READ", 1)
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", 1)
     dead()
     inbox.minutes()
     dead("KeyError", now=clock.now)
@@ -267,7 +267,7 @@ def test_a_drain_reports_a_queue_that_it_has_left_alone(inbox, clock):
     ready(queue="mail")
     clock.advance(seconds=600)
 
-    poll.look(after_drain=True)
+    poll.poll_alerts(after_drain=True)
 
     assert [each.subject for each in inbox.taken()] == ["BackWave: No live worker serves the queue mail."]
 
@@ -313,7 +313,10 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
         raise SystemExit if fault == "exits" else ConnectionError
 
     inbox.before, job_id = fail, dead()
-    with mock.patch.object(poll, "CALL_TIMEOUT", 0.05), pytest.raises(CommandError, match="alert_failed"):
+    with (
+        mock.patch.object(poll, "CALL_TIMEOUT_SECONDS", 0.05),
+        pytest.raises(CommandError, match="alert_failed"),
+    ):
         inbox.cron()
     over.set()
     operations.discard([job_id])
@@ -323,10 +326,10 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
     assert "action=alert_failed" in caplog.text
 
 
-@pytest.mark.parametrize("jump", [store.TURN, -86_400])
+@pytest.mark.parametrize("jump", [store.TURN_SECONDS, -86_400])
 def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
     dead()
-    row = store.take(using="default", rest=0)
+    row = store.take_turn(using="default", rest=0)
     assert inbox.minutes() == []
     Alert.objects.update(taken_at=row.taken_at - timedelta(seconds=jump))
 
@@ -422,7 +425,7 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
     ours, handler = logging.getLogger("django_backwave.worker"), QueueHandler(Queue())
     handler.listener = QueueListener(handler.queue, AdminEmailHandler())
     monkeypatch.setattr(ours, "handlers", [handler])
-    suppress_error_mails.hold_back()
+    suppress_error_mails.install_filters()
 
     ours.error("action=lease_expired job=%s", 1)
     ours.error("action=worker_broken")

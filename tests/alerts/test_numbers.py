@@ -10,7 +10,7 @@ from django_backwave.core.latches import BLOCKING, HOLD
 from django_backwave.models import Job, Latch
 from django_backwave.monitoring import needs_attention
 from django_backwave.monitoring.reads import metrics, stuck_children
-from django_backwave.monitoring.reads.metrics import Bounds, Figures
+from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from tests.factories import claimed
 from tests.monitoring.support import counted, dead
 from tests.monitoring.why.support import serve
@@ -52,7 +52,7 @@ def waiting_because_of(inbox):
 
 
 def bound(monkeypatch, **bounds):
-    monkeypatch.setattr(metrics, "Bounds", partial(Bounds, **bounds))
+    monkeypatch.setattr(metrics, "ReadBounds", partial(ReadBounds, **bounds))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_all_levels_of_a_workflow_wait_for_a_dead_letter(inbox, workflow, waitin
 
 
 def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
-    monkeypatch.setattr(stuck_children, "MOST_LEVELS", 3)
+    monkeypatch.setattr(stuck_children, "MAX_WORKFLOW_LEVELS", 3)
     chain(parent := one(), 5)
     finish(parent, FATAL)
 
@@ -78,7 +78,7 @@ def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
 
 def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatch):
     """The bound is on latches, so it may be reached with fewer jobs than that."""
-    monkeypatch.setattr(needs_attention, "MOST_READ", 6)
+    monkeypatch.setattr(needs_attention, "MAX_ROWS_READ", 6)
     parents = [one(), one(), one()]
     many(3, parents[:2]), many(2, parents[2])
     for parent in parents:
@@ -88,7 +88,7 @@ def test_children_with_several_dead_parents_give_a_lower_bound(inbox, monkeypatc
 
 
 def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monkeypatch):
-    monkeypatch.setattr(metrics, "MOST_READ", 2)
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
     for parent in [one(), one(), one()]:
         one(parent), finish(parent, FATAL)
 
@@ -97,7 +97,7 @@ def test_the_children_of_some_of_the_dead_letters_are_a_lower_bound(inbox, monke
 
 @pytest.mark.parametrize(("most", "shown", "count"), [(10, "3", (3, False)), (2, "2+", (2, True))])
 def test_the_count_of_dead_letters(inbox, monkeypatch, most, shown, count):
-    monkeypatch.setattr(metrics, "MOST_READ", most)
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", most)
     dead(), dead(), dead()
 
     found = problem(inbox, "given-up")
@@ -158,6 +158,6 @@ def test_the_leases_of_a_silent_worker_are_all_counted(clock):
     clock.advance(minutes=1)
     serve("another", now=clock.now)
 
-    [concern] = needs_attention.concerns(Figures("default", Bounds(waiting=2)))
+    [concern] = needs_attention.overview_concerns(Metrics("default", ReadBounds(waiting=2)))
 
     assert concern.text.endswith("holds 3 leases.")

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from django_backwave import JobState
-from django_backwave.alerts.poll import look
+from django_backwave.alerts.poll import poll_alerts
 from django_backwave.models import Alert, Job
 from tests import processes
 from tests.alerts import jobs
@@ -89,7 +89,7 @@ def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
     settings.BACKWAVE = {"ALERT": "django_backwave.alerts.mail_admins"}
 
     with mock.patch("django_backwave.alerts.mail_admins", lambda digest: subjects.append(digest.subject)):
-        assert look(after_drain=after_drain)
+        assert poll_alerts(after_drain=after_drain)
 
     assert subjects == told
 

@@ -16,7 +16,9 @@ from tests.worker.leaving import leave_a_loop
 
 kept = []
 
-applier.BLOCKED_AFTER = float(os.environ.get("BACKWAVE_TEST_BLOCKED_AFTER", applier.BLOCKED_AFTER))
+applier.LOG_BLOCKED_AFTER_SECONDS = float(
+    os.environ.get("BACKWAVE_TEST_BLOCKED_AFTER", applier.LOG_BLOCKED_AFTER_SECONDS)
+)
 
 
 @on_message(

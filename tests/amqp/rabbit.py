@@ -13,7 +13,7 @@ from pathlib import Path
 import pika
 
 from django_backwave.amqp.broker_settings import Broker
-from django_backwave.amqp.rabbit.queue_inspection import survey
+from django_backwave.amqp.rabbit.queue_inspection import inspect_queues
 from django_backwave.exceptions import BrokerUnavailable
 from tests.ports import free_port
 from tests.processes import PATIENCE, wait_until
@@ -104,7 +104,7 @@ class Rabbit:
 
     def _connects(self):
         with suppress(BrokerUnavailable):
-            survey(
+            inspect_queues(
                 Broker(
                     host="127.0.0.1", port=self.port, user="guest", password="guest", vhost="/", tls=False
                 ),

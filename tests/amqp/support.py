@@ -11,13 +11,13 @@ import pytest
 
 from django_backwave import job
 from django_backwave.amqp import Message, on_message, receivers
-from django_backwave.amqp.consuming.applier import Applier
+from django_backwave.amqp.consuming.applier import MessageApplier
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.testing import run_jobs
-from django_backwave.testing.messages import Recorder
+from django_backwave.testing.messages import MessageRecorder
 from tests import processes
 from tests.app.models import Entry
 from tests.processes import wait_until
@@ -58,13 +58,13 @@ def crashing_at(point):
 @pytest.fixture
 def answers(monkeypatch):
     """The errors with which `run_jobs()` is answered, by routing key."""
-    errors, record = {}, Recorder.send
+    errors, record = {}, MessageRecorder.send
 
     def send(self, messages, **options):
         record(self, [each for each in messages if each.routing_key not in errors], **options)
         return [errors.get(each.routing_key) for each in messages]
 
-    monkeypatch.setattr(Recorder, "send", send)
+    monkeypatch.setattr(MessageRecorder, "send", send)
     return errors
 
 
@@ -115,7 +115,7 @@ class Payments:
         on_message("payments")(book)
 
     def applier(self):
-        return Applier(receivers.declared()["payments"], most=100, pause=self.pauses.append)
+        return MessageApplier(receivers.declared()["payments"], most=100, pause=self.pauses.append)
 
     def apply(self, *batch, ack=None):
         self.applier().apply(batch, ack=ack or self.acked.extend, leave=self.left.append)

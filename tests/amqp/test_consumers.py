@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Received
-from django_backwave.monitoring.bridge_checks import _of_the_broker
+from django_backwave.monitoring.bridge_checks import _check_broker
 from tests.amqp.support import (
     FULL,
     WITH_BROKER,
@@ -294,7 +294,7 @@ def test_under_reload_it_waits_for_migrate(rabbit, tmp_path):
 
 def doctor(rabbit):
     with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
-        return " ".join(each.text for each in _of_the_broker())
+        return " ".join(each.text for each in _check_broker())
 
 
 @pytest.mark.only_on("postgres")

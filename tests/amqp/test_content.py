@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from django_backwave import rabbitmq_from_url
 from django_backwave.amqp import Message, apublish, content, outgoing_validation, publish, publish_many
-from django_backwave.amqp.broker_settings import configured
-from django_backwave.amqp.incoming import as_instant
+from django_backwave.amqp.broker_settings import configured_broker
+from django_backwave.amqp.incoming import parse_amqp_timestamp
 from django_backwave.checks.rabbitmq import check_rabbitmq
 from django_backwave.exceptions import InvalidMessage
 from django_backwave.models import Job
@@ -88,7 +88,7 @@ def test_plain_json_under_a_wrong_label_is_read_with_a_warning(caplog, encoding)
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress], ids=["gzip", "zlib"])
 def test_unpacking_ends_at_its_bound(monkeypatch, pack):
-    monkeypatch.setattr(content, "MOST_UNPACKED", 2**20)
+    monkeypatch.setattr(content, "MAX_DECOMPRESSED_BYTES", 2**20)
     assert len(Message(raw=pack(bytes(2**20)), content_encoding="gzip").unpacked) == 2**20
     bomb = Message(raw=pack(bytes(20 * 2**20)), content_encoding="gzip")
     tracemalloc.start()
@@ -131,7 +131,7 @@ def test_any_message_is_read_or_raises_a_value_error(raw, content_type, encoding
 )
 def test_json_arrives_as_it_was_published(text, charset, encoding):
     declared = {"content_type": f"application/json; charset={charset}", "content_encoding": encoding}
-    raw = outgoing_validation.data_of(outgoing_validation.checked("id", "", "", [text], declared))
+    raw = outgoing_validation.body_bytes(outgoing_validation.validate_message("id", "", "", [text], declared))
     assert Message(raw=raw, **declared).body == [text]
 
 
@@ -142,7 +142,7 @@ def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, c
     content_type = f"{TYPE}; charset={charset}"
     with monkeypatch.context() as former:
         former.setattr(
-            outgoing_validation, "_body", lambda body, *_: {"body": body}
+            outgoing_validation, "_encode_body", lambda body, *_: {"body": body}
         )  # 0.2 did not look at the charset
         message_id = publish("", "a", "5 €", content_type=content_type, sequence=sequence)
     publish("", "a", "next", content_type=TYPE, sequence=sequence)
@@ -208,7 +208,12 @@ def test_only_options_that_are_used_are_stored_so_that_older_workers_send_the_re
 def test_a_job_gets_the_properties_outside_the_argument_that_older_workers_read(payments):
     got = []
     payments.handle(lambda message: 1 / len(got.append(message) or got[1:]))
-    properties = {"content_encoding": "gzip", "reply_to": "r", "app_id": "bank", "timestamp": as_instant(9)}
+    properties = {
+        "content_encoding": "gzip",
+        "reply_to": "r",
+        "app_id": "bank",
+        "timestamp": parse_amqp_timestamp(9),
+    }
     payments.apply(Delivery(Message(id="a", raw=gzip.compress(b"[1]"), **properties)))
     run_jobs()
 
@@ -218,7 +223,7 @@ def test_a_job_gets_the_properties_outside_the_argument_that_older_workers_read(
 
 def test_a_timestamp_is_read_in_any_usual_unit():
     instant = datetime(2026, 1, 2, tzinfo=UTC)
-    assert {as_instant(int(instant.timestamp()) * 1000**power) for power in range(4)} == {instant}
+    assert {parse_amqp_timestamp(int(instant.timestamp()) * 1000**power) for power in range(4)} == {instant}
 
 
 # The setting.
@@ -235,7 +240,7 @@ def test_a_timestamp_is_read_in_any_usual_unit():
 )
 def test_a_url_becomes_the_setting(settings, url, expected):
     settings.BACKWAVE = {"RABBITMQ": rabbitmq_from_url(url)}
-    broker = configured()
+    broker = configured_broker()
     assert (broker.host, broker.port, broker.user, broker.password, broker.vhost, broker.tls) == expected
     assert not check_rabbitmq()
 

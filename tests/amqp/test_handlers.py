@@ -188,11 +188,11 @@ def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monke
 
     def work():
         leave_a_loop()
-        with transaction.atomic(), stray_loops.same_loop("a job"):
+        with transaction.atomic(), stray_loops.restoring_running_loop("a job"):
             Entry.objects.create(key="stopped", value=1)
             asyncio._set_running_loop(None)
         connections.close_all()
-        return stray_loops.is_spoiled()
+        return stray_loops.thread_needs_replacing()
 
     with ThreadPoolExecutor(1) as thread:
         assert (thread.submit(work).result(), effects()) == (True, [1])
@@ -290,7 +290,7 @@ def test_copies_are_logged_and_counted_and_other_content_is_a_warning(payments, 
     assert logged(caplog) == [
         f"action={action} queue=payments message=m1" for action in ("copy_left_out", "copy_differs")
     ]
-    assert (tally.copies(using="default"), len(payments.acked)) == (
+    assert (tally.duplicate_message_counts(using="default"), len(payments.acked)) == (
         {"payments": {"same": 1, "different": 1}},
         3,
     )
@@ -315,7 +315,7 @@ def test_a_message_that_an_older_consumer_applied_has_only_true_copies(payments)
     payments.apply(delivery(1)), Received.objects.update(digest=None)
     payments.apply(delivery(1, refund=True))
 
-    assert tally.copies(using="default") == {"payments": {"same": 1, "different": 0}}
+    assert tally.duplicate_message_counts(using="default") == {"payments": {"same": 1, "different": 0}}
 
 
 # Hooks.

@@ -11,10 +11,10 @@ from django.core.management import call_command
 
 from django_backwave.amqp import current_link
 from django_backwave.amqp.add_on import link_from_settings
-from django_backwave.amqp.broker_settings import configured
+from django_backwave.amqp.broker_settings import configured_broker
 from django_backwave.amqp.rabbit import sender
 from django_backwave.amqp.rabbit.intake import Intake
-from django_backwave.amqp.rabbit.queue_inspection import survey
+from django_backwave.amqp.rabbit.queue_inspection import inspect_queues
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from tests.amqp.support import WITH_BROKER
@@ -28,13 +28,13 @@ pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
 @pytest.fixture
 def opened(rabbit, settings, monkeypatch):
     """Open a link, with changes to the setting."""
-    monkeypatch.setattr(sender, "SILENCE", PATIENCE)
+    monkeypatch.setattr(sender, "CONFIRM_SILENCE_SECONDS", PATIENCE)
     rabbit.declare("good")
 
     @contextmanager
     def open(**changes):
         settings.BACKWAVE = {"RABBITMQ": rabbit.setting | changes}
-        with current_link.in_use(link := link_from_settings(bool)):
+        with current_link.use_link(link := link_from_settings(bool)):
             link.open(wait=PATIENCE)
             yield link
         assert not link.sender.thread.is_alive()
@@ -108,7 +108,7 @@ def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
             (body, options | {"correlation_id": b"\x80"}),
         ],
     )
-    intake = Intake(configured(), ["good"], prefetch=2, declare=False)
+    intake = Intake(configured_broker(), ["good"], prefetch=2, declare=False)
     intake.start()
     try:
         _, [(message, *_)] = intake.take({"good": 1}, wait=PATIENCE)
@@ -146,7 +146,7 @@ def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(opened, r
 
 
 def test_channels_do_not_pile_up(opened, monkeypatch):
-    monkeypatch.setattr(sender, "MANY_CHANNELS", 2)
+    monkeypatch.setattr(sender, "CLOSE_IDLE_CHANNELS_AT", 2)
     with opened() as link:
         for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
             assert kinds(link, to(exchange=exchange)) == ["MessageReturned"]
@@ -162,7 +162,7 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
         with monkeypatch.context() as patch:
             {
                 "cut": proxy.cut,
-                "swallowed confirm": lambda: patch.setattr(sender, "SILENCE", 0.1),
+                "swallowed confirm": lambda: patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1),
                 "error in the thread": lambda: link.sender.call(lambda: 1 / 0),
             }[trouble]()
             assert waiting.result(PATIENCE / 2) == ["BrokerUnavailable"]
@@ -178,7 +178,7 @@ def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, r
     with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
         first = link.sender._pika
         with monkeypatch.context() as patch:
-            patch.setattr(sender, "SILENCE", 0.1), proxy.freeze()
+            patch.setattr(sender, "CONFIRM_SILENCE_SECONDS", 0.1), proxy.freeze()
             assert kinds(link, to()) == ["BrokerUnavailable"]
         wait_until(lambda: link.sender._pika is not first and link.away_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
@@ -223,7 +223,7 @@ def test_the_doctor_asks_the_broker(rabbit, payments, settings):
     assert "warning: broker-queues: payments: missing." in doctor()
     assert "no live worker serves --database default --queue inbox,messages." in doctor()
 
-    survey(configured(), ["payments"], declare=True), serve(now=None)
+    inspect_queues(configured_broker(), ["payments"], declare=True), serve(now=None)
     assert "payments: 0 messages, 0 consumers." in doctor()
     assert "ok: bridge-workers" in doctor()
 

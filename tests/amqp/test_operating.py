@@ -12,9 +12,9 @@ from django.views.debug import SafeExceptionReporterFilter
 
 from django_backwave import why
 from django_backwave.amqp import publish
-from django_backwave.amqp.broker_settings import configured
+from django_backwave.amqp.broker_settings import configured_broker
 from django_backwave.checks import check_handlers, check_rabbitmq
-from django_backwave.checks.rabbitmq import misfits
+from django_backwave.checks.rabbitmq import check_receiver_databases
 from django_backwave.core.bridge import FLUSH, PUBLISH
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Action, Job, Outgoing
@@ -40,7 +40,7 @@ def ids(messages):
 )
 def test_the_setting_takes_text_from_the_environment(settings, given, expected):
     settings.BACKWAVE = {"RABBITMQ": given}
-    broker = configured()
+    broker = configured_broker()
 
     assert (broker.host, broker.port, broker.tls) == expected
     assert check_rabbitmq() == []
@@ -68,7 +68,7 @@ def test_a_wrong_setting_is_named_without_its_value(settings, given, words):
 def test_error_reports_hide_the_password(settings):
     settings.BACKWAVE = {"RABBITMQ": {"PASSWORD": "s3cret", "TLS": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}}
 
-    assert "s3cret" not in f"{SafeExceptionReporterFilter().get_safe_settings()} {configured()!r}"
+    assert "s3cret" not in f"{SafeExceptionReporterFilter().get_safe_settings()} {configured_broker()!r}"
 
 
 def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monkeypatch):
@@ -76,7 +76,7 @@ def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monke
 
     settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
     monkeypatch.setattr("django_backwave.checks.rabbitmq.find_spec", lambda _: None)
-    assert ids([*check_rabbitmq(), *misfits()]) == ["E010", "W012"]
+    assert ids([*check_rabbitmq(), *check_receiver_databases()]) == ["E010", "W012"]
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,9 @@ def test_many_are_written_all_or_none(wrong):
 
 @pytest.mark.parametrize(("size", "jobs"), [(1, 3), (300, 4)])
 def test_many_are_split_by_number_and_by_size(size, jobs):
-    ids = publish_many(("orders", "paid", "é" * (size // 2)) for _ in range(2 * publishing.PER_JOB + 1))
+    ids = publish_many(
+        ("orders", "paid", "é" * (size // 2)) for _ in range(2 * publishing.MAX_MESSAGES_PER_JOB + 1)
+    )
 
     assert Job.objects.count() == jobs
     assert max(len(str(each.payload["args"])) for each in Job.objects.all()) < 300_000
@@ -106,7 +108,7 @@ def test_a_message_is_written_where_the_transaction_is(settings, sequence):
 
 
 def test_long_sequences_take_turns(monkeypatch, clock):
-    monkeypatch.setattr(sequences, "TURN", 2)
+    monkeypatch.setattr(sequences, "MAX_MESSAGES_PER_FLUSH", 2)
     for body in ("a1", "a2", "a3", "b1"):
         publish("orders", "paid", body, sequence=body[0])
 
@@ -125,16 +127,24 @@ def test_a_new_message_does_not_wait_for_the_successor_of_one_that_is_gone(answe
 
 
 def test_a_cancelled_flush_is_replaced_after_ten_minutes(clock, monkeypatch):
-    monkeypatch.setattr(messages, "MOST_READ", 2), monkeypatch.setattr(messages, "LOOKS", 1)
+    (
+        monkeypatch.setattr(messages, "MAX_ROWS_PER_READ", 2),
+        monkeypatch.setattr(messages, "MAX_READS_PER_SEARCH", 1),
+    )
     for body in ("a1", "a2", "a3", "b1"):
         publish("orders", "paid", body, sequence=body[0])
     operations.cancel(Job.objects.values_list("pk", flat=True))
-    sequences.revive(after="", using="default")
+    sequences.enqueue_missing_flushes(after="", using="default")
     assert bodies() == []
 
     clock.advance(seconds=601)
     for _ in range(2):
-        assert sequences.revive(after=sequences.revive(after="", using="default"), using="default") == ""
+        assert (
+            sequences.enqueue_missing_flushes(
+                after=sequences.enqueue_missing_flushes(after="", using="default"), using="default"
+            )
+            == ""
+        )
 
     assert Job.objects.filter(state=JobState.READY).count() == 2
     assert bodies() == ["a1", "a2", "a3", "b1"]

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from django_backwave import first_time, operations
 from django_backwave.amqp import Message, on_message
-from django_backwave.amqp.incoming import as_instant, as_json
+from django_backwave.amqp.incoming import as_json, parse_amqp_timestamp
 from django_backwave.amqp.store import inbox
-from django_backwave.client.payload import plain_json
+from django_backwave.client.payload import to_plain_json
 from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.states import JobState
@@ -148,7 +148,7 @@ def test_redelivered_messages_keep_their_place(payments):
 
 @committing
 def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
-    inbox.note_try(received_id("payments", "m1"), using="default")
+    inbox.record_first_try(received_id("payments", "m1"), using="default")
     payments.apply(delivery(1, redelivered=True), delivery(2, redelivered=True))
 
     assert (payments.calls, handed_over()) == ([2], ["m1"])
@@ -220,7 +220,7 @@ def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied
 @committing
 def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
     payments.fail(1)
-    monkeypatch.setattr(inbox, "hand_over", mock.Mock(side_effect=DataError("too large")))
+    monkeypatch.setattr(inbox, "hand_over_to_job", mock.Mock(side_effect=DataError("too large")))
     payments.apply(delivery(1), delivery(2))
 
     assert (payments.acked, payments.left) == ([delivery(2)], ["m1 (DataError: too large)"])
@@ -261,7 +261,7 @@ def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
 
 @pytest.mark.django_db
 def test_old_rows_go_in_slices(clock, monkeypatch, settings):
-    monkeypatch.setattr(inbox, "SLICE", 2)
+    monkeypatch.setattr(inbox, "PRUNE_BATCH_SIZE", 2)
     for name in "abcdef":
         inbox.remember({received_id("source", name): None}, using="default")
         clock.advance(timedelta(days=1))
@@ -340,8 +340,10 @@ amqp_values = st.recursive(
 @settings(derandomize=True, max_examples=100)
 @given(raw=st.binary() | st.text().map(str.encode), header=amqp_values, sent=st.integers(0, 2**64 - 1))
 def test_a_job_gets_the_very_message(raw, header, sent):
-    message = Message(id="a", raw=raw, headers=as_json({"h": header}), app_id="b", timestamp=as_instant(sent))
-    stored = decode_json(encode_json(plain_json([message.stored(), message.stored_apart()])))
+    message = Message(
+        id="a", raw=raw, headers=as_json({"h": header}), app_id="b", timestamp=parse_amqp_timestamp(sent)
+    )
+    stored = decode_json(encode_json(to_plain_json([message.stored(), message.stored_apart()])))
 
     assert Message.from_stored(*stored) == message
 

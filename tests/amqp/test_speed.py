@@ -93,7 +93,7 @@ def test_sending(rabbit):
         return count / drained(50)
 
     rates = medians(
-        pika=emptied(lambda count: bare_pika(rabbit, count, slots * publishing.PER_JOB), count),
+        pika=emptied(lambda count: bare_pika(rabbit, count, slots * publishing.MAX_MESSAGES_PER_JOB), count),
         publish_many=emptied(many, count),
         pika_with_50=emptied(lambda count: bare_pika(rabbit, count, 50), count // 10),
         publish=emptied(single, count // 10),

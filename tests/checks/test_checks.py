@@ -14,7 +14,7 @@ from django_backwave import Step, conf, job
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
-from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask
 
 pytestmark = pytest.mark.rest
@@ -262,7 +262,9 @@ def test_a_module_without_source_is_no_obstacle(settings, module):
     exec(  # noqa: S102
         "def pay(): ...", namespace := {"__name__": "shell_x"}
     )
-    registry.register(BackWaveTask.unchecked(func=namespace["pay"], job_name="shell", backend=OURS))
+    registry.register(
+        BackWaveTask.unchecked(func=namespace["pay"], job_name="shell", backend=DEFAULT_BACKEND)
+    )
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 

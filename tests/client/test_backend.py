@@ -20,7 +20,7 @@ from django_backwave import (
     enqueue_many,
 )
 from django_backwave.client import results as results_module
-from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import aenqueue_many
 from django_backwave.compat import (
     TASKS_PACKAGE,
@@ -83,7 +83,7 @@ def test_the_result_is_a_result_of_django():
     assert result.task is handlers.send_receipt
     assert (result.state, result.status) == (JobState.READY, TaskResultStatus.READY)
     assert (result.args, result.kwargs) == ([7], {"copy": True})
-    assert (result.backend, result.attempts, result.errors) == (OURS, 0, [])
+    assert (result.backend, result.attempts, result.errors) == (DEFAULT_BACKEND, 0, [])
     assert result.enqueued_at == Job.objects.get().enqueued_at
     assert (result.started_at, result.last_attempted_at, result.finished_at) == (None, None, None)
     assert result.output is None
@@ -206,8 +206,8 @@ def test_the_results_of_many_are_a_sequence_whose_items_are_built_once():
 
 
 def test_no_result_is_built_for_an_enqueue_of_which_nobody_hears(monkeypatch, caplog):
-    built, build = [], results_module._of_new
-    monkeypatch.setattr(results_module, "_of_new", lambda *a: built.append(a) or build(*a))
+    built, build = [], results_module._from_new_job
+    monkeypatch.setattr(results_module, "_from_new_job", lambda *a: built.append(a) or build(*a))
     calls = [((number,), {}) for number in range(5)]
     with caplog.at_level(logging.INFO, tasks_logger.name):
         enqueue_many(handlers.echo, calls)
@@ -291,7 +291,7 @@ def test_djangos_own_log_lines_appear(caplog):
     with caplog.at_level(logging.DEBUG, tasks_logger.name):
         result = handlers.send_receipt.enqueue(7)
 
-    line = f"Task id={result.id} path=tests.api.handlers.send_receipt enqueued backend={OURS}"
+    line = f"Task id={result.id} path=tests.api.handlers.send_receipt enqueued backend={DEFAULT_BACKEND}"
     assert line in caplog.messages
 
 

@@ -15,7 +15,7 @@ from django_backwave.client import discovery, registry
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch):
     """Let nothing that a test registers or discovers outlive it."""
-    monkeypatch.setattr(discovery, "_done_for", None)
+    monkeypatch.setattr(discovery, "_discovered_modules", None)
     monkeypatch.setattr(registry._registry, "_tasks", dict(registry._registry._tasks))
     before = set(sys.modules)
     yield

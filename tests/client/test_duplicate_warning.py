@@ -52,7 +52,7 @@ again = sync.using(unique_for="unless_failed")
 def prune():
     later = clock.read("default") + timedelta(days=40)
     retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
-    retention.forget(using="default", now=later)
+    retention.prune_keys(using="default", now=later)
     assert not Job.objects.exists()
 
 
@@ -195,7 +195,7 @@ class TestEqualPrimaryKeys:
         person.cancel()
         later = clock.read("default") + timedelta(days=40)
         retention.prune(keep_done=1, keep_dead=1, using="default", now=later)
-        retention.forget(using="default", now=later)
+        retention.prune_keys(using="default", now=later)
 
         assert one_at_a_time.enqueue(payers[1]).id == company.id
 

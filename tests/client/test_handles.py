@@ -10,7 +10,7 @@ from django.core.signing import Signer, dumps
 from django.db import connection
 
 from django_backwave import JobHandle, job
-from django_backwave.client.backend_lookup import first_of_ours
+from django_backwave.client.backend_lookup import default_backend
 from django_backwave.client.handles import SALT
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import BackWaveError, InvalidHandle, SchemaMismatch
@@ -207,6 +207,6 @@ class TestGetResult:
     def test_it_takes_as_few_statements_as_a_result_by_id(self, django_assert_num_queries):
         found = handlers.echo.enqueue().handle
         with django_assert_num_queries(1, connection=connection):
-            first_of_ours().get_result(found.id)
+            default_backend().get_result(found.id)
         with django_assert_num_queries(1, connection=connection):
             found.get_result()

@@ -55,12 +55,12 @@ def test_of_two_hooks_with_one_name_the_later_wins(on_enqueue):
 def test_many_jobs_get_the_same_headers_and_each_hook_is_asked_once(on_enqueue, monkeypatch):
     on_enqueue("language")
     asked = []
-    hooks._resolved.cache_clear()
+    hooks._import_hooks.cache_clear()
     monkeypatch.setattr(ours, "language", lambda task: asked.append(task) or {"n": len(asked)})
 
     results = enqueue_many(echo, [((n,), {}) for n in range(3)])
 
-    hooks._resolved.cache_clear()
+    hooks._import_hooks.cache_clear()
     assert [headers_of(result) for result in results] == [{"n": 1}] * 3
     assert asked == [echo]
 
@@ -122,14 +122,14 @@ def test_wrong_paths_are_told_where_they_are_used(settings, path):
     with pytest.raises(ImproperlyConfigured, match=path):
         echo.enqueue()
     with pytest.raises(ImproperlyConfigured, match=path):
-        hooks.around()
+        hooks.around_hooks()
 
 
 def test_hooks_are_imported_once_and_follow_the_settings(settings):
     settings.BACKWAVE = {"AROUND": [f"{HOOKS}.outer"]}
-    first = hooks.around()
-    assert hooks.around() is first
+    first = hooks.around_hooks()
+    assert hooks.around_hooks() is first
     settings.BACKWAVE = {"AROUND": []}
-    assert hooks.around() == ()
+    assert hooks.around_hooks() == ()
     settings.BACKWAVE = {"AROUND": [f"{HOOKS}.inner", f"{HOOKS}.outer"]}
-    assert [hook.path for hook in hooks.around()] == [f"{HOOKS}.inner", f"{HOOKS}.outer"]
+    assert [hook.path for hook in hooks.around_hooks()] == [f"{HOOKS}.inner", f"{HOOKS}.outer"]

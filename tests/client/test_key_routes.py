@@ -68,7 +68,7 @@ def as_tenant(alias):
 
 
 def row_in(alias, model=Entry):
-    return Reference(model, 1, alias).unread()
+    return Reference(model, 1, alias).deferred_instance()
 
 
 def enqueue(alias, *, read_from=None, task=bill):

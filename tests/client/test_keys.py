@@ -15,7 +15,7 @@ from django.test import Client
 from django.urls import path
 
 from django_backwave import JobState, enqueue_many, job
-from django_backwave.client.backend_lookup import OURS
+from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask, aenqueue_many
 from django_backwave.compat import task_enqueued
 from django_backwave.core.keys import OnConflict, Window
@@ -53,7 +53,7 @@ def key_of(task, *args, **kwargs):
 
 def defined(**options):
     """Define a job that nobody else knows."""
-    return BackWaveTask(func=handlers.plain, name="defined-for-a-test", backend=OURS, **options)
+    return BackWaveTask(func=handlers.plain, name="defined-for-a-test", backend=DEFAULT_BACKEND, **options)
 
 
 # What makes a key.
@@ -335,7 +335,7 @@ def test_a_job_that_is_pruned_while_it_is_looked_at_is_told_as_it_ended(monkeypa
 
     first = send_receipt.using(key="k").enqueue(7)
     settle_next()
-    monkeypatch.setattr(lookups, "find_all", lambda *_, **__: {})
+    monkeypatch.setattr(lookups, "find_records", lambda *_, **__: {})
 
     again = send_receipt.using(key="k").enqueue(7)
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from django_backwave.client.notes import Notes, Progress, Word
-from django_backwave.core.bounds import MOST_TAGS
+from django_backwave.core.bounds import MAX_TAGS
 from django_backwave.core.jsontext import decode_json
 from tests.client.test_context import context
 
@@ -62,13 +62,13 @@ def test_a_tag_of_the_longest_kind():
 def test_an_attempt_gives_so_many_tags_and_may_repeat_them():
     notes = Notes()
     told = context(notes=notes)
-    for number in range(MOST_TAGS):
+    for number in range(MAX_TAGS):
         told.tag("n", str(number))
 
     told.tag("n", "0")
     with pytest.raises(ValueError, match=r"at most 50 tags, and \('n', '50'\) is one more"):
         told.tag("n", "50")
-    assert len(notes.tags) == MOST_TAGS
+    assert len(notes.tags) == MAX_TAGS
 
 
 @pytest.mark.parametrize("word", [Word("", "vip"), Word("customer", "7"), Word("equation", "a=b")])
@@ -78,19 +78,19 @@ def test_a_tag_reads_as_it_is_typed(word):
 
 def test_the_newest_progress_wins_and_is_news_until_it_was_written():
     hints = []
-    notes = Notes(on_progress=lambda: hints.append(notes.news.done))
+    notes = Notes(on_progress=lambda: hints.append(notes.unwritten_progress.done))
     told = context(notes=notes)
 
     told.progress(1, 10)
     told.progress(2, 10, "packing")
 
-    assert notes.news == Progress(2, 10, "packing")
-    first = notes.news
+    assert notes.unwritten_progress == Progress(2, 10, "packing")
+    first = notes.unwritten_progress
     told.progress(3)
-    notes.wrote(first)
-    assert notes.news == Progress(3, None, "")
-    notes.wrote(notes.news)
-    assert notes.news is None
+    notes.mark_written(first)
+    assert notes.unwritten_progress == Progress(3, None, "")
+    notes.mark_written(notes.unwritten_progress)
+    assert notes.unwritten_progress is None
     assert hints == [1, 2, 3]
 
 
@@ -117,7 +117,7 @@ def test_what_is_no_progress_is_refused_where_it_is_said(given, error, message):
 
     with pytest.raises(error, match=message):
         context(notes=notes).progress(*given)
-    assert notes.news is None
+    assert notes.unwritten_progress is None
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from django_backwave import (
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned, WaitTimeout
-from django_backwave.management.database_check import usable_database
+from django_backwave.management.database_check import require_usable_database
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.amqp.support import Crash, echo, end_leases, run, wait_until_done, worker
@@ -246,10 +246,10 @@ def test_a_router_that_keeps_our_tables_out_is_named(settings, monkeypatch):
         "migrate django_backwave zero --fake --database other, and then: manage.py migrate --database other"
     )
     with pytest.raises(CommandError, match=f"Run: manage.py {again}"):
-        usable_database("other")
+        require_usable_database("other")
 
     settings.DATABASE_ROUTERS = [OnlyInDefault()]
     with pytest.raises(
         CommandError, match=f"A router keeps django_backwave out of it.*allow_migrate.*{again}"
     ):
-        usable_database("other")
+        require_usable_database("other")

@@ -98,7 +98,7 @@ def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, 
 
 
 def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
-    clock.move_to(ids.made_at(ids.new_id()))  # the seven days count by the caller's clock
+    clock.move_to(ids.timestamp_of_id(ids.new_id()))  # the seven days count by the caller's clock
     direct.enqueue(0)
     clock.advance(seconds=1)
     price.enqueue(1)
@@ -106,11 +106,11 @@ def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
     assert ran() == [2]
     clock.advance(days=6)
     assert retention.prune(keep_done=1, keep_dead=1, using="other") == 1
-    retention.forget(using="other")
+    retention.prune_keys(using="other")
 
     assert (deliver(), ran()) == (["succeeded"], [])
     clock.advance(days=2)
-    assert (retention.forget(using="other"), retention.forget(using="default")) == (1, 1)
+    assert (retention.prune_keys(using="other"), retention.prune_keys(using="default")) == (1, 1)
 
 
 def test_in_one_batch_the_last_call_wins():
@@ -141,7 +141,7 @@ def test_a_direct_enqueue_takes_its_place_whatever_the_databases_clocks_say(skew
     def arguments():
         return [each.payload["args"] for each in Job.objects.using("other")]
 
-    with store_clock.virtual(tell):
+    with store_clock.use_virtual_clock(tell):
         first = price.enqueue(1)
         seconds += 1
         direct.enqueue(2)
@@ -252,7 +252,7 @@ def chain(length, **options):
 
 
 def as_0_2_0_writes():
-    return mock.patch.object(outbox.outbox, "outstanding", return_value={})
+    return mock.patch.object(outbox.outbox, "outstanding_deliveries", return_value={})
 
 
 @pytest.mark.process
@@ -333,7 +333,7 @@ def test_a_child_of_the_last_release_does_not_wait_for_ever(clock, cancel, words
     if cancel:
         operations.cancel([first.id], using="default")
     else:
-        clock.move_to(ids.made_at(UUID(second.id)) + timedelta(days=8))
+        clock.move_to(ids.timestamp_of_id(UUID(second.id)) + timedelta(days=8))
 
     deliver()
 

@@ -35,7 +35,7 @@ from django_backwave.exceptions import (
     OperationExpired,
 )
 from django_backwave.models import Job
-from django_backwave.store.database.errors import in_doubt
+from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.database.transactions import is_durable
 from django_backwave.store.enqueue import enqueue as door
 from django_backwave.testing import run_jobs
@@ -506,7 +506,7 @@ def test_an_error_after_the_write_does_not_say_that_it_was_not_applied(monkeypat
         raise OperationalError("the connection is gone")
 
     handlers.send_receipt.using(key="k").enqueue(7)
-    monkeypatch.setattr("django_backwave.store.reads.lookups.find_all", broken)
+    monkeypatch.setattr("django_backwave.store.reads.lookups.find_records", broken)
     with pytest.raises(EnqueueOutcomeUnknown):
         handlers.send_receipt.using(key="k", on_conflict="replace").enqueue(8)
 
@@ -674,4 +674,4 @@ class Cause(Exception):
 )
 def test_which_errors_leave_a_doubt(error, codes, expected):
     error.__cause__ = Cause(**codes)
-    assert in_doubt(error) is expected
+    assert may_have_been_applied(error) is expected

@@ -193,15 +193,15 @@ def test_an_output_has_a_limit_of_its_own(settings):
 def test_an_instant_is_stored_in_utc():
     at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=5)))
 
-    assert datetime_checks.instant_of(at, WHERE) == datetime(2026, 3, 1, 7, tzinfo=UTC)
-    assert datetime_checks.instant_of(None, WHERE) is None
+    assert datetime_checks.run_after_in_utc(at, WHERE) == datetime(2026, 3, 1, 7, tzinfo=UTC)
+    assert datetime_checks.run_after_in_utc(None, WHERE) is None
 
 
 def test_without_time_zones_a_local_time_becomes_the_right_instant(settings):
     """Five hours ahead of UTC."""
     settings.USE_TZ, settings.TIME_ZONE = False, "Asia/Karachi"
 
-    at = datetime_checks.instant_of(datetime(2026, 3, 1, 12), WHERE)
+    at = datetime_checks.run_after_in_utc(datetime(2026, 3, 1, 12), WHERE)
 
     assert at == datetime(2026, 3, 1, 7, tzinfo=UTC)
 
@@ -210,7 +210,7 @@ def test_without_time_zones_an_aware_time_is_refused(settings):
     settings.USE_TZ = False
 
     with pytest.raises(InvalidJob) as caught:
-        datetime_checks.instant_of(datetime(2026, 3, 1, 12, tzinfo=UTC), WHERE)
+        datetime_checks.run_after_in_utc(datetime(2026, 3, 1, 12, tzinfo=UTC), WHERE)
 
     assert str(caught.value) == (
         f"run_after of {WHERE} must be a naive datetime in TIME_ZONE, because USE_TZ is False; got "
@@ -228,7 +228,7 @@ def test_without_time_zones_an_aware_time_is_refused(settings):
 )
 def test_an_instant_out_of_range_is_refused(at):
     with pytest.raises(InvalidJob, match="must be a datetime that exists in UTC, between the years 1"):
-        datetime_checks.instant_of(at, WHERE)
+        datetime_checks.run_after_in_utc(at, WHERE)
 
 
 @pytest.mark.parametrize("at", [datetime.min, datetime.max])
@@ -237,7 +237,7 @@ def test_a_local_time_out_of_range_is_refused(settings, at):
     settings.TIME_ZONE = "Asia/Karachi" if at is datetime.min else "America/New_York"
 
     with pytest.raises(InvalidJob, match="must be a datetime that exists in UTC"):
-        datetime_checks.instant_of(at, WHERE)
+        datetime_checks.run_after_in_utc(at, WHERE)
 
 
 @pytest.mark.parametrize("at", [date(2026, 3, 1), 60, "2026-03-01"])

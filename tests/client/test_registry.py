@@ -7,7 +7,7 @@ import types
 import pytest
 
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.registry import Registry, binds, resolve
+from django_backwave.client.registry import Registry, binding_error, resolve
 from django_backwave.exceptions import DuplicateJobName
 from tests.api import handlers
 
@@ -99,4 +99,4 @@ def test_defining_a_job_registers_it():
     ],
 )
 def test_binds_says_why_arguments_do_not_fit(args, kwargs, reason):
-    assert binds(handlers.send_receipt, args, kwargs) == reason
+    assert binding_error(handlers.send_receipt, args, kwargs) == reason

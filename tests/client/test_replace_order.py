@@ -6,7 +6,7 @@ import pytest
 
 from django_backwave import JobState, PreparedEnqueue, Snooze, enqueue_many, job, operations, send_event, why
 from django_backwave.models import Job
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.testing import run_jobs
 from tests.factories import NOW
 
@@ -192,7 +192,7 @@ def test_an_expired_replacement_supersedes_nothing(clock):
     push.using(expires=60).enqueue(12)
 
     # Another worker's sweep of latches may come before the sweep that cancels expired jobs.
-    Sweeper().sweep(using="default", now=clock.now + timedelta(seconds=60))
+    LatchSweeper().sweep(using="default", now=clock.now + timedelta(seconds=60))
 
     assert state_of(old) is JobState.READY
 

@@ -10,14 +10,14 @@ from asgiref.sync import async_to_sync
 
 from django_backwave import JobState
 from django_backwave.client import registry
-from django_backwave.client.results import STATUSES
+from django_backwave.client.results import STATUS_BY_STATE
 from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch, TaskResultStatus
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import ErrorInfo, Failed, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.models import Job
-from django_backwave.store.database.clock import after, read
+from django_backwave.store.database.clock import add_seconds, read
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.settle.settle import settle
@@ -36,20 +36,20 @@ class Story:
         self.now = self.began = read("default")
 
     def claim(self, worker: str, *, wait: float = 1000.0):
-        self.now = after(self.now, wait)
+        self.now = add_seconds(self.now, wait)
         [self.job] = claim("mail", 1, worker=worker, lease=60, using="default", now=self.now)
         self.worker = worker
         return self
 
     def ends(self, outcome, *, seconds: float = 1.0):
         """End the attempt, whose handler began half a second after the claim."""
-        self.now = after(self.now, seconds)
+        self.now = add_seconds(self.now, seconds)
         report = Report(job=self.job, outcome=outcome, jitter=0.0, started_after=0.5)
         settle([report], worker=self.worker, unroutable_grace=60, using="default", now=self.now)
         return self
 
     def lapses(self):
-        self.now = after(self.now, 1000)
+        self.now = add_seconds(self.now, 1000)
         expire(jitter=lambda: 0.0, using="default", now=self.now)
         return self
 
@@ -60,9 +60,9 @@ class Story:
 
 def test_every_state_has_a_status():
     """Django knows four; everything that ended otherwise than well has failed."""
-    assert STATUSES.keys() == set(JobState)
+    assert STATUS_BY_STATE.keys() == set(JobState)
     finished = {TaskResultStatus.FAILED, TaskResultStatus.SUCCESSFUL}
-    assert {state for state in JobState if STATUSES[state] in finished} == {
+    assert {state for state in JobState if STATUS_BY_STATE[state] in finished} == {
         state for state in JobState if state.is_terminal
     }
 

@@ -13,7 +13,7 @@ from django.urls import reverse
 from django_backwave import enqueue_many, job, operations
 from django_backwave.base.ids import new_id
 from django_backwave.client import registry
-from django_backwave.client.backend_lookup import first_of_ours
+from django_backwave.client.backend_lookup import default_backend
 from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import Succeeded
@@ -213,7 +213,7 @@ class TestWhoReads:
         code(schema="a")
         job_id = stored("b")
 
-        result = first_of_ours().get_result(job_id)
+        result = default_backend().get_result(job_id)
 
         assert (result.schema, result.args) == ("b", [7])
         assert result.cancel() is CancelResult.CANCELLED
@@ -287,5 +287,5 @@ def test_neither_a_handle_nor_a_key_hands_out_an_output_of_another_schema(code, 
     ):
         with pytest.raises(SchemaMismatch, match="stored with schema 'euros'"):
             read()
-    assert first_of_ours().get_result(handle.id).output == 7
+    assert default_backend().get_result(handle.id).output == 7
     assert code(schema=newer, accepts=["euros"], key="{order_id}").enqueue(7).output == handle.wait() == 7

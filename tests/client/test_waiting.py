@@ -15,7 +15,7 @@ from django.db import OperationalError, connections, transaction
 from django_backwave import JobHandle, JobState
 from django_backwave.base.ids import new_id
 from django_backwave.client import waits as waiting
-from django_backwave.client.waits import Shell
+from django_backwave.client.waits import WaitClock
 from django_backwave.core import wait_polling as patience
 from django_backwave.core.outcome import Succeeded, Unroutable
 from django_backwave.exceptions import (
@@ -30,7 +30,7 @@ from django_backwave.exceptions import (
 )
 from django_backwave.models import Job, Key
 from django_backwave.store import result_waits as awaited
-from django_backwave.store.database.clock import after, read
+from django_backwave.store.database.clock import add_seconds, read
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.testing import run_jobs
@@ -48,7 +48,7 @@ class World:
     def __init__(self) -> None:
         self.now = 1000.0
         self.slept: list[float] = []
-        self.shell = Shell(lambda: self.now, self.sleep, self.asleep, lambda: 0.0)
+        self.shell = WaitClock(lambda: self.now, self.sleep, self.asleep, lambda: 0.0)
         self._plans: list[tuple[float, Callable[[], object]]] = []
 
     def at(self, seconds: float, event: Callable[[], object]) -> None:
@@ -83,7 +83,7 @@ def wait(request):
 
 def step(outcome=None, *, later: float = 0.0, queue: str = "mail"):
     """Claim the next job of a queue, and end that attempt, unless it is to go on."""
-    now = after(read("default"), later)
+    now = add_seconds(read("default"), later)
     [taken] = claim(queue, 1, worker=WORKER, lease=60.0, using="default", now=now)
     if outcome is not None:
         send(report(taken, outcome), now=now)
@@ -113,7 +113,9 @@ class TestEnds:
     def test_a_lost_lease_ends_no_wait(self, wait):
         world, job = World(), handlers.send_receipt.enqueue(7)
         world.at(1, step)
-        world.at(2, lambda: expire(jitter=lambda: 0.0, using="default", now=after(read("default"), 1000)))
+        world.at(
+            2, lambda: expire(jitter=lambda: 0.0, using="default", now=add_seconds(read("default"), 1000))
+        )
         world.at(5, lambda: step(Succeeded("42"), later=2000))
         assert wait(job.handle, 60, world) == 42
 
@@ -153,7 +155,7 @@ class TestEnds:
         """Its state was read, and its row is gone when the rest is to be read."""
         job = handlers.send_receipt.enqueue(7)
         Job.objects.all().delete()
-        monkeypatch.setattr(awaited, "stand", lambda *_, **__: JobState.SUCCEEDED)
+        monkeypatch.setattr(awaited, "read_state", lambda *_, **__: JobState.SUCCEEDED)
         with pytest.raises(JobPruned):
             wait(job.handle, 60, World())
 
@@ -161,8 +163,8 @@ class TestEnds:
         """A requeue came in between: the wait goes on."""
         world, job = World(), handlers.send_receipt.enqueue(7)
         seen = iter([JobState.CANCELLED])
-        real = awaited.stand
-        monkeypatch.setattr(awaited, "stand", lambda *a, **k: next(seen, None) or real(*a, **k))
+        real = awaited.read_state
+        monkeypatch.setattr(awaited, "read_state", lambda *a, **k: next(seen, None) or real(*a, **k))
         world.at(1, lambda: step(Succeeded("42")))
         assert wait(job.handle, 60, world) == 42
 
@@ -223,7 +225,7 @@ class TestGenerations:
 
     def test_a_pruned_one_that_is_the_latest_says_how_it_ended(self, wait):
         first, second = self.two()
-        prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(read("default"), 100))
+        prune(keep_done=1.0, keep_dead=1.0, using="default", now=add_seconds(read("default"), 100))
         with pytest.raises(JobPruned) as caught:
             wait(second, 60, World())
         assert (caught.value.latest, caught.value.settled_as) == (second, JobState.SUCCEEDED)
@@ -363,7 +365,7 @@ class TestALostConnection:
     def broken(self, monkeypatch):
         """Let reads fail as often as told, as if the server had closed the connection."""
         left = [0]
-        real = awaited._stand
+        real = awaited._select_state
 
         def stand(job_id, using):
             if left[0]:
@@ -371,7 +373,7 @@ class TestALostConnection:
                 raise OperationalError("server closed the connection unexpectedly")
             return real(job_id, using)
 
-        monkeypatch.setattr(awaited, "_stand", stand)
+        monkeypatch.setattr(awaited, "_select_state", stand)
         monkeypatch.setattr(type(connections["default"]), "is_usable", lambda _: False)
         return left
 
@@ -445,13 +447,13 @@ def test_a_wait_sees_what_another_connection_commits():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("place", ["lent", "mark"])
+@pytest.mark.parametrize("place", ["try_open", "mark_awaited"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_an_end_while_it_begins_to_listen_is_not_missed(monkeypatch, place, when):
     """Whether it comes before the connection, the mark, or the next look: nobody waits for the next one."""
-    monkeypatch.setattr(patience, "LISTENING", 10 * PATIENCE)
+    monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
     job = handlers.send_receipt.enqueue(7)
-    owner = awaited.EndListener if place == "lent" else awaited
+    owner = awaited.EndListener if place == "try_open" else awaited
     real = getattr(owner, place)
 
     def cancelling(*args: Any, **kwargs: Any) -> Any:

@@ -34,10 +34,10 @@ def has_row_locks() -> bool:
 
 def has_server_clock() -> bool:
     try:
-        clock._local, kept = (lambda: datetime(2000, 1, 1, tzinfo=UTC)), clock._local
+        clock._host_now, kept = (lambda: datetime(2000, 1, 1, tzinfo=UTC)), clock._host_now
         return clock.read("default").year > 2000
     finally:
-        clock._local = kept
+        clock._host_now = kept
 
 
 def has_one_statement() -> bool:

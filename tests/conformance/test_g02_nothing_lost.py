@@ -9,11 +9,11 @@ import pytest
 from django.db import transaction
 
 from django_backwave.core.outcome import Released, Snoozed
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
-from django_backwave.store.database.clock import after as later
+from django_backwave.store.claim.release import release_unknown_leases
+from django_backwave.store.database.clock import add_seconds as later
 from django_backwave.store.maintenance.expire import expire
 from tests.factories import (
     FAILED,
@@ -49,7 +49,7 @@ def test_the_job_of_a_worker_that_is_gone_comes_back_when_its_lease_is_over():
 
     assert (swept.key, swept.state) == (job.key, JobState.READY)
     again = reclaimed(job, worker="host:3:c")
-    assert send(report(again), worker="host:3:c") == [Verdict.APPLIED]
+    assert send(report(again), worker="host:3:c") == [SettleVerdict.APPLIED]
     assert row(job).state == JobState.SUCCEEDED
 
 
@@ -79,15 +79,15 @@ def test_a_claim_that_never_committed_took_nothing():
 def test_a_claim_whose_reply_was_lost_is_handed_back_at_no_cost():
     job = claimed()
 
-    assert release_unknown([], worker=WORKER, using="default", now=NOW) == [job.key]
+    assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == [job.key]
     assert (row(job).state, row(job).failures, outcomes(job)) == (JobState.READY, 0, [])
 
 
 def test_a_report_whose_reply_was_lost_is_found_applied():
     job = claimed()
-    assert send(report(job)) == [Verdict.APPLIED]
+    assert send(report(job)) == [SettleVerdict.APPLIED]
 
-    assert send(report(job, sent_before=True)) == [Verdict.APPLIED]
+    assert send(report(job, sent_before=True)) == [SettleVerdict.APPLIED]
     assert outcomes(job) == [(1, "succeeded")]
 
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from django_backwave.core.outcome import Succeeded
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Tag
 from django_backwave.store.database import failpoint
@@ -52,7 +52,7 @@ def test_everything_of_an_outcome_is_there_at_once():
     job = claimed()
 
     assert send(report(job, Succeeded('"done"'), tags=(("shop", "north"),), progress='{"done":9}')) == [
-        Verdict.APPLIED
+        SettleVerdict.APPLIED
     ]
     done, [attempt] = row(job), attempts(job)
 
@@ -69,7 +69,10 @@ def test_a_history_that_cannot_be_written_takes_the_outcome_along(outcome):
     first, second = claimed(), claimed()
     Attempt.objects.create(job_id=first.job_id, number=1, worker="by hand", finished_at=NOW, outcome="failed")
 
-    assert send(report(first, outcome), report(second, outcome)) == [Verdict.REFUSED, Verdict.APPLIED]
+    assert send(report(first, outcome), report(second, outcome)) == [
+        SettleVerdict.REFUSED,
+        SettleVerdict.APPLIED,
+    ]
     assert [attempt.worker for attempt in attempts(first)] == ["by hand"]
     assert [attempt.worker for attempt in attempts(second)] == [WORKER]
     assert row(first).lease_expires_at is None
@@ -116,7 +119,7 @@ def test_one_outcome_however_often_it_is_sent():
     verdicts += [send(sent)]
 
     assert (len(attempts(job)), Tag.objects.count()) == (1, 1)
-    assert set(map(tuple, verdicts)) <= {(Verdict.APPLIED,), (Verdict.LOCKED,)}
+    assert set(map(tuple, verdicts)) <= {(SettleVerdict.APPLIED,), (SettleVerdict.LOCKED,)}
 
 
 def test_each_attempt_number_has_at_most_one_row():

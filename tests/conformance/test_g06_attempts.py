@@ -10,7 +10,7 @@ from django_backwave.core.outcome import Released, Snoozed, TimedOut, Unroutable
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import (
@@ -64,7 +64,7 @@ def test_the_number_never_falls_not_even_by_a_requeue():
 
 def test_the_number_rises_also_where_no_failure_counts():
     job = claimed()
-    release_unknown([], worker=WORKER, using="default", now=NOW)
+    release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
     assert reclaimed(job).attempt == 2
     assert outcomes(job) == [], "a hand-back before the start leaves no row: numbers may have gaps"

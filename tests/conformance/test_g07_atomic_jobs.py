@@ -11,7 +11,7 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance.expire import expire
-from django_backwave.store.settle.atomic import CompletionState, LeaseGone, completing
+from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
 from tests.factories import (
     LEASE,
@@ -37,7 +37,7 @@ def complete(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
     """Run an atomic job that writes an entry, and what comes `during` it."""
     gate = CompletionState()
     success = Succeeded('"done"')
-    with completing(
+    with atomic_job_transaction(
         gate, job, worker=worker_name, report=lambda: report(job, success), using="default", now=now
     ):
         Entry.objects.create(key=str(job.job_id), value="written")

@@ -7,10 +7,10 @@ from django.db import transaction
 
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.outcome import Cancelled, Failed, Released, Snoozed, TimedOut, Unroutable
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running.heartbeat import renew
@@ -96,7 +96,7 @@ def test_once_requested_every_outcome_but_a_success_writes_cancelled(outcome):
     job = claimed()
     ask(job)
 
-    assert send(report(job, outcome)) == [Verdict.CANCELLED]
+    assert send(report(job, outcome)) == [SettleVerdict.CANCELLED]
     assert (row(job).state, row(job).cause) == (JobState.CANCELLED, "cancel requested")
     assert outcomes(job) == [(1, "cancelled")]
     assert claimable(after(10**6)) == [], "it never runs again by itself"
@@ -106,7 +106,7 @@ def test_a_success_is_a_success():
     job = claimed()
     ask(job)
 
-    assert send(report(job, SUCCEEDED)) == [Verdict.APPLIED]
+    assert send(report(job, SUCCEEDED)) == [SettleVerdict.APPLIED]
     assert row(job).state == JobState.SUCCEEDED
 
 
@@ -123,7 +123,7 @@ def test_the_hand_back_of_a_cancelled_job_writes_cancelled():
     job = claimed()
     ask(job)
 
-    release_unknown([], worker=WORKER, using="default", now=NOW)
+    release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
     assert (row(job).state, outcomes(job)) == (JobState.CANCELLED, [])
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from django.db import connection, transaction
 
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.claim.claim import scan
@@ -28,8 +28,8 @@ HOUR = timedelta(hours=1)
 @pytest.fixture(params=[-5, 5], ids=["slow", "fast"])
 def wrong_clock(request, monkeypatch):
     """Let this host's clock be hours away from the truth."""
-    real = clock._local
-    monkeypatch.setattr(clock, "_local", lambda: real() + request.param * HOUR)
+    real = clock._host_now
+    monkeypatch.setattr(clock, "_host_now", lambda: real() + request.param * HOUR)
 
 
 def take():
@@ -90,7 +90,7 @@ def test_a_host_whose_clock_is_wrong_is_judged_by_the_right_one():
     live, over = claimed(now=None), claimed(now=None)
     Job.objects.filter(pk=over.job_id).update(lease_expires_at=clock.read("default"))
 
-    assert send(report(live), report(over), now=None) == [Verdict.APPLIED, Verdict.STALE]
+    assert send(report(live), report(over), now=None) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
 
 
 def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction():
@@ -99,7 +99,7 @@ def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction(
     with transaction.atomic():
         clock.read("default")
         _wait_for(row(job).lease_expires_at)
-        assert send(report(job), now=None) == [Verdict.STALE]
+        assert send(report(job), now=None) == [SettleVerdict.STALE]
 
 
 def _wait_for(instant):

@@ -6,7 +6,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave import JobState, operations
 from django_backwave.core.latches import Parent
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.models import Job, Latch
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.enqueue.enqueue import insert_children
@@ -59,9 +59,9 @@ def test_only_the_recorded_end_of_the_last_parent_frees(clock):
     child = one([first, second, first], if_failed="run_anyway")
     job = start(first)
 
-    assert [end(job), end(job)] == [Verdict.APPLIED, Verdict.STALE]
+    assert [end(job), end(job)] == [SettleVerdict.APPLIED, SettleVerdict.STALE]
     job = start(second)
-    assert send(report(job), worker=STRANGER) == [Verdict.STALE]
+    assert send(report(job), worker=STRANGER) == [SettleVerdict.STALE]
     end(job, FAILED)
     sweep()
     assert states(child) == "waiting"
@@ -150,7 +150,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
         assert renew({job.key: None}, worker=WORKER, lease=60, using="default", now=NOW) == {
             job.key: Renewal.RENEWED
         }
-        assert end(job) is Verdict.APPLIED
+        assert end(job) is SettleVerdict.APPLIED
         sweep()
     sweep()
 
@@ -159,11 +159,11 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
 
 @pytest.mark.needs("row_locks")
 def test_a_locked_child_delays_no_outcome_and_no_other_debt():
-    child, other = one(many(unblock.SLICE + 50)), one()
+    child, other = one(many(unblock.BATCH_SIZE + 50)), one()
     others_child = one(other, if_failed="run_anyway")
 
     with locked(Job.objects.get(pk=child.id)):
-        assert set(send(*map(report, claim("default", 999)))) == {Verdict.APPLIED}
+        assert set(send(*map(report, claim("default", 999)))) == {SettleVerdict.APPLIED}
         other.cancel()
         sweep()
         assert states(child, others_child) == "waiting ready"
@@ -178,7 +178,7 @@ def test_a_locked_child_delays_no_outcome_and_no_other_debt():
 @pytest.mark.needs("row_locks")
 def test_locked_children_hide_no_others():
     parent = one()
-    children = many(unblock.SLICE + 2, parent)
+    children = many(unblock.BATCH_SIZE + 2, parent)
 
     with locked(*Job.objects.filter(pk__in=[each.id for each in children[:-1]])):
         finish(parent)
@@ -198,7 +198,7 @@ def test_a_child_that_is_requeued_while_its_parent_ends_is_not_lost(was_told):
 
     with second_connection() as operator, transaction.atomic(using=operator):
         operations.requeue([child.id], using=operator)
-        assert end(job) is Verdict.APPLIED
+        assert end(job) is SettleVerdict.APPLIED
         sweep()
     sweep()
 

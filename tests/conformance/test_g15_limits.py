@@ -7,7 +7,7 @@ import django_backwave
 from django_backwave import JobState, enqueue_many, operations
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import Released, Snoozed
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, Limit, Place
 from django_backwave.store.limits import gates
 from django_backwave.store.maintenance.expire import expire, expire_waiting
@@ -63,7 +63,7 @@ def test_a_dead_holder_loses_its_place_and_the_next_has_a_higher_number(clock):
 
     assert (second.job_id, second.attempt) == (first.job_id, 2)
     assert second.fencing_number > first.fencing_number
-    assert (end(first), start()) == (Verdict.STALE, [])
+    assert (end(first), start()) == (SettleVerdict.STALE, [])
 
 
 def test_numbers_rise_within_an_instant_and_after_a_prune(clock):

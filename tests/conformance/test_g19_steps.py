@@ -119,7 +119,7 @@ def test_the_sender_wakes_the_job_after_its_commit_and_not_after_a_rollback():
 
 
 def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
-    job, sweeper = waiting(), events.Sweeper()
+    job, sweeper = waiting(), events.EventSweeper()
     with transaction.atomic():
         events.send(job.job_id, "approved", "1", using="default", now=NOW)
         connection.run_on_commit.clear()
@@ -142,7 +142,7 @@ def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_clai
         events.send(job.job_id, "approved", "2", using="default", now=NOW)
         assert send(report(job, RECEIVES))[0].name == "APPLIED"
         again = reclaimed(job)
-        events.remove(events.oldest(job.job_id, ["approved"], using="default")[0], using="default")
+        events.remove(events.oldest_event(job.job_id, ["approved"], using="default")[0], using="default")
         assert put(again, WAITING._replace(done=True))
 
     assert Event.objects.get().value == 1
@@ -162,7 +162,7 @@ def test_an_event_stays_if_its_step_is_not_recorded(plain, monkeypatch):  # noqa
 
 
 def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("django_backwave.features.steps.marks.IDLE", 999)
+    monkeypatch.setattr("django_backwave.features.steps.marks.CHECK_CONNECTION_AFTER_SECONDS", 999)
     counts = []
 
     def code(context):

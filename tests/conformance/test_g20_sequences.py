@@ -8,9 +8,9 @@ from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import enqueue_many, operations
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, JobSequence, SequenceEntry
-from django_backwave.store.database.locking import lock_wait
+from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.testing import run_jobs
 from tests.factories import STRANGER, report, send
 from tests.store.latches.support import one, start
@@ -68,7 +68,7 @@ def test_a_head_that_has_not_succeeded_holds_its_own_sequence_only(fate):
 def test_a_stale_report_frees_nothing(clock):
     head, second = one(sequence="a"), one(sequence="a")
 
-    assert send(report(start(head)), worker=STRANGER) == [Verdict.STALE]
+    assert send(report(start(head)), worker=STRANGER) == [SettleVerdict.STALE]
     sweep()
     assert states(head, second) == ["running", "waiting"]
 
@@ -141,7 +141,7 @@ def test_a_second_enqueue_comes_after_one_that_is_still_open(in_thread, commits)
     has_begun = threading.Event()
 
     def enqueue(seconds):
-        with transaction.atomic(), lock_wait(seconds, "default"):
+        with transaction.atomic(), limit_lock_wait(seconds, "default"):
             has_begun.set()
             return plain.enqueue("a")
 

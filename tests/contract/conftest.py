@@ -25,7 +25,7 @@ from django_backwave.store.settle.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.contract import handlers
 from tests.factories import claim
 
@@ -103,11 +103,16 @@ def run_due(*queues: str) -> None:
                 at = clock.monotonic()
                 switch = StopSwitch(lease_ends=at + 60, clock=clock.monotonic)
                 execution = Execution(
-                    job, Handler.of(job.name), Host(WORKER, "default"), switch, at, began=reporter.began
+                    job,
+                    ResolvedHandler.for_name(job.name),
+                    WorkerHost(WORKER, "default"),
+                    switch,
+                    at,
+                    on_started=reporter.report_started,
                 )
                 _run(execution)
                 verdicts = settle([execution.report], worker=WORKER, unroutable_grace=60, using="default")
-                reporter.settled([(execution, verdicts[job.key])], grace=60)
+                reporter.report_settled([(execution, verdicts[job.key])], grace=60)
     finally:
         reporter.stop(10)
     assert not reporter.thread.is_alive()

@@ -24,7 +24,7 @@ from django_backwave.core.protocol import Report
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.exceptions import TimedOut as TimedOutError
 from django_backwave.models import Job
-from django_backwave.store.database.clock import after, read
+from django_backwave.store.database.clock import add_seconds, read
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
 from django_backwave.store.settle.settle import settle
@@ -48,17 +48,17 @@ class Life:
         self.now = read("default")
 
     def claimed(self, worker):
-        self.worker, self.now = worker, after(self.now, 1000)
+        self.worker, self.now = worker, add_seconds(self.now, 1000)
         [self.job] = claim("default", 1, worker=worker, lease=60, using="default", now=self.now)
 
     def ends(self, outcome, worker="a"):
         self.claimed(worker)
         report = Report(job=self.job, outcome=outcome, jitter=0.0, started_after=0.5)
-        settle([report], worker=worker, unroutable_grace=1500, using="default", now=after(self.now, 1))
+        settle([report], worker=worker, unroutable_grace=1500, using="default", now=add_seconds(self.now, 1))
 
     def lapses(self, worker="a"):
         self.claimed(worker)
-        self.now = after(self.now, 1000)
+        self.now = add_seconds(self.now, 1000)
         expire(jitter=lambda: 0.0, using="default", now=self.now)
 
 
@@ -149,7 +149,7 @@ def test_every_state_has_its_status(life, state, status, returned):
         one.ends(BOOM)
     elif state is JobState.QUARANTINED:
         one.ends(Unroutable("no handler"))
-        one.now = after(one.now, 2000)
+        one.now = add_seconds(one.now, 2000)
         one.ends(Unroutable("no handler"))
 
     one.result.refresh()

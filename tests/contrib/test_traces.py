@@ -28,7 +28,7 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job
 from django_backwave.operations import cancel
-from django_backwave.store.common.quarantine import set_aside
+from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.testing import receive, run_jobs
 from tests.amqp.support import Delivery, answers, delivery, payments, sent  # noqa: F401
 from tests.factories import new_job
@@ -342,7 +342,7 @@ def test_a_row_that_cannot_be_read_makes_one_event(start):
     plain.enqueue()
     with connection.cursor() as cursor:
         cursor.execute(f"UPDATE {Job._meta.db_table} SET due_at = 'never'")  # noqa: S608
-    set_aside(using="default")
+    quarantine_unreadable_jobs(using="default")
     assert [event["tags"]["backwave.outcome"] for event in library.events] == ["unreadable"]
 
 

@@ -6,19 +6,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.driver.dispatch import Rotation
+from django_backwave.core.driver.dispatch import QueueRotation
 
 pytestmark = pytest.mark.rest
 
 
 def rotation(*names):
-    turns = Rotation()
+    turns = QueueRotation()
     turns.add(names)
     return turns
 
 
 def test_it_is_false_as_long_as_no_queue_is_due():
-    turns = Rotation()
+    turns = QueueRotation()
     assert not turns
 
     turns.add(["mail"])
@@ -75,8 +75,8 @@ def test_a_queue_may_have_its_turn_back():
     turns = rotation("mail", "reports", "thumbnails")
     turns.next()
 
-    turns.resume("mail")
-    turns.resume("gone")
+    turns.move_to_front("mail")
+    turns.move_to_front("gone")
 
     assert [turns.next() for _ in range(4)] == ["mail", "reports", "thumbnails", "mail"]
 
@@ -85,6 +85,6 @@ def test_who_was_served_along_with_another_goes_to_the_end_of_the_round():
     turns = rotation("mail", "reports", "thumbnails", "backups")
     turns.next()
 
-    turns.served(["reports", "thumbnails", "gone"])
+    turns.mark_served(["reports", "thumbnails", "gone"])
 
     assert [turns.next() for _ in range(5)] == ["backups", "mail", "reports", "thumbnails", "backups"]

@@ -5,18 +5,29 @@ from uuid import UUID
 import pytest
 
 from django_backwave.core.driver import driver as module
-from django_backwave.core.driver.dispatch import Rotation
-from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, WorkerOptions
+from django_backwave.core.driver.dispatch import QueueRotation
+from django_backwave.core.driver.driver import (
+    LINGER_SECONDS,
+    LOCKED_RETRY_SECONDS,
+    MAX_EXTRA_QUEUES,
+    Driver,
+    WorkerOptions,
+)
 from django_backwave.core.driver.maintenance_timer import PRUNE, SWEEP
-from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
-from django_backwave.core.driver.scan_timer import SCAN_CAP, SCAN_SHARE, ScanTimer
+from django_backwave.core.driver.pauses import (
+    MAX_RESTART_SECONDS,
+    MIN_RESTART_SECONDS,
+    RESTART_FACTOR,
+    PauseTracker,
+)
+from django_backwave.core.driver.scan_timer import BUSY_REST_FACTOR, MAX_BUSY_REST, ScanTimer
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
+    AtomicCommitted,
     Claim,
     ClaimAnswered,
-    Completed,
     Exit,
-    Extend,
+    ExtendLease,
     Finished,
     Paused,
     QueuePosition,
@@ -25,11 +36,11 @@ from django_backwave.core.protocol import (
     Scan,
     Scanned,
     Settle,
+    SettleVerdict,
     Start,
     StopHandler,
     StopReason,
     Tick,
-    Verdict,
     Withdrawn,
 )
 from django_backwave.core.work import AttemptKey
@@ -51,13 +62,13 @@ def test_a_job_is_scanned_claimed_started_and_settled():
     job = claimed()
     bench.now += 1
     assert only(bench.claimed([job]), Start) == Start(job, bench.now + 60.0, bench.now)
-    assert bench.driver.beating() == [AttemptKey(job.job_id, 1)]
+    assert bench.driver.attempts_to_renew() == [AttemptKey(job.job_id, 1)]
 
     assert [report.job for report in only(bench.finished(job), Settle).reports] == [job]
-    assert bench.driver.beating() == [job.key], "what is being written is still held"
+    assert bench.driver.attempts_to_renew() == [job.key], "what is being written is still held"
 
     bench.settled()
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
 
 
 def test_a_lease_counts_from_the_instant_before_its_claim_was_sent():
@@ -98,7 +109,9 @@ def test_idle_polls_are_spread_by_chance(random, wait):
     assert bench.now - answered_at == pytest.approx(wait, rel=0.01)
 
 
-@pytest.mark.parametrize(("took", "rest"), [(0.01, 1.0), (0.1, 0.1 * SCAN_SHARE), (60.0, SCAN_CAP)])
+@pytest.mark.parametrize(
+    ("took", "rest"), [(0.01, 1.0), (0.1, 0.1 * BUSY_REST_FACTOR), (60.0, MAX_BUSY_REST)]
+)
 def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest):
     """How long the scan had to wait for a settle or a prune says nothing about that."""
     bench = Bench()
@@ -114,13 +127,13 @@ def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest)
 def test_one_slow_scan_delays_no_busy_worker_but_an_idle_one_rests(due, took, rest):
     lookout = ScanTimer(0.0, poll=0.1, random=lambda: 0.5)
     for seconds in took:
-        lookout.answered(Scanned(9.0, due, 9.0 - seconds), closed=(), busy=False)
+        lookout.record_answer(Scanned(9.0, due, 9.0 - seconds), closed=(), busy=False)
 
     assert lookout.next_at == pytest.approx(9.0 + rest)
 
 
 def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
-    rotation = Rotation()
+    rotation = QueueRotation()
     rotation.add(["flood", "other"])
     rotation.add_first(["other", "new", "newer"])
 
@@ -166,7 +179,7 @@ def test_a_wake_up_for_a_queue_that_is_not_served_is_ignored():
 def test_a_claim_asks_for_all_the_free_room():
     bench = Bench(concurrency=5)
     bench.running(3)
-    bench.now += LINGER
+    bench.now += LINGER_SECONDS
 
     assert only(bench.woken("mail"), Claim).limit == 2
 
@@ -201,7 +214,7 @@ def test_the_queues_of_one_claim_have_a_bound():
     bench = Bench()
     [claim] = bench.scanned(**{f"queue{number}": 0 for number in range(90)})
 
-    assert (len(claim.more_queues), claim.queue in claim.more_queues) == (MORE_QUEUES, False)
+    assert (len(claim.more_queues), claim.queue in claim.more_queues) == (MAX_EXTRA_QUEUES, False)
     first = {claim.queue, *claim.more_queues}
     second = only(bench.claimed(0), Claim)
     assert {second.queue, *second.more_queues} == {f"queue{number}" for number in range(90)} - first
@@ -214,14 +227,14 @@ def test_workers_that_see_the_same_many_queues_begin_at_different_ones(random, f
 
     claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(90)}), Claim)
 
-    round_ = [f"queue{(first + number) % 90}" for number in range(1 + MORE_QUEUES)]
+    round_ = [f"queue{(first + number) % 90}" for number in range(1 + MAX_EXTRA_QUEUES)]
     assert [claim.queue, *claim.more_queues] == round_
 
 
 def test_a_round_that_one_claim_covers_begins_where_the_scan_did():
     bench = Bench(random=0.999)
 
-    claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(1 + MORE_QUEUES)}), Claim)
+    claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(1 + MAX_EXTRA_QUEUES)}), Claim)
 
     assert claim.queue == "queue0"
 
@@ -253,11 +266,11 @@ def test_slots_that_come_free_together_are_filled_by_one_claim():
     jobs = bench.running(10)
     bench.now += 1
     assert of_kind(bench.finished(jobs[0]), Claim) == [], "more slots will be free in a moment"
-    bench.now += LINGER / 2
+    bench.now += LINGER_SECONDS / 2
     bench.finished(jobs[1])
 
-    assert bench.until(Claim, within=LINGER) == Claim("mail", 2, 2)
-    assert bench.now <= START + 1 + LINGER + 1e-6
+    assert bench.until(Claim, within=LINGER_SECONDS) == Claim("mail", 2, 2)
+    assert bench.now <= START + 1 + LINGER_SECONDS + 1e-6
 
 
 def test_half_the_slots_are_worth_a_claim_at_once():
@@ -273,7 +286,7 @@ def test_a_failed_claim_does_not_close_the_slots_that_it_was_for():
     bench = Bench(concurrency=10, poll=60)
     bench.running(8)
     bench.woken("mail")
-    assert bench.until(Claim, within=LINGER) == Claim("mail", 2, 2)
+    assert bench.until(Claim, within=LINGER_SECONDS) == Claim("mail", 2, 2)
     bench.failed(Claim)
     bench.until(ReleaseUnknown, within=0.3)
 
@@ -286,7 +299,7 @@ def test_queues_that_gave_less_than_asked_for_are_asked_no_more():
     bench = Bench()
     bench.scanned(mail=0, reports=0)
     assert of_kind(bench.claimed(3), Claim) == []
-    bench.now += LINGER
+    bench.now += LINGER_SECONDS
     assert of_kind(bench.tick(), Claim) == []
 
 
@@ -347,7 +360,7 @@ def test_reports_are_written_once_they_fill_a_batch():
     [command] = bench.finished(*third)
 
     assert [each.job for each in command.reports] == [*second, *third]
-    assert last.key in bench.driver.beating()
+    assert last.key in bench.driver.attempts_to_renew()
 
 
 def test_a_settle_goes_along_with_a_claim_however_little_there_is_to_write():
@@ -367,7 +380,7 @@ def test_a_claim_goes_along_with_a_settle_however_little_room_there_is():
     jobs = bench.running(10)
     bench.finished(jobs[0])
 
-    settle = bench.until(Settle, within=LINGER + 1e-6)
+    settle = bench.until(Settle, within=LINGER_SECONDS + 1e-6)
 
     assert [each.job for each in settle.reports] == jobs[:1]
     assert [command.limit for command in bench.open if isinstance(command, Claim)] == [1]
@@ -377,11 +390,11 @@ def test_a_report_waits_for_company_no_longer_than_it_may():
     bench = Bench(concurrency=4)
     jobs = bench.running(2)
     bench.finished(jobs[0])
-    bench.until(Settle, within=LINGER + 1e-6)
+    bench.until(Settle, within=LINGER_SECONDS + 1e-6)
 
 
 def test_a_batch_has_a_bound(monkeypatch):
-    monkeypatch.setattr(module, "BATCH", 3)
+    monkeypatch.setattr(module, "BATCH_SIZE", 3)
     bench = Bench(concurrency=5)
     jobs = bench.running(5)
 
@@ -393,7 +406,7 @@ def test_the_second_settle_waits_for_the_first():
     bench = Bench(concurrency=4)
     first, second = bench.running(2)
     bench.finished(first)
-    bench.tick(LINGER)
+    bench.tick(LINGER_SECONDS)
     bench.finished(second)
     bench.tick(1)
     assert len(of_kind(bench.open, Settle)) == 1
@@ -406,13 +419,13 @@ def test_a_locked_row_is_tried_again_and_delays_no_other():
     bench = Bench(concurrency=4)
     first, second = bench.running(2)
     bench.finished(first, second)
-    bench.settled(job_1=Verdict.LOCKED)
-    assert bench.driver.beating() == [first.key]
+    bench.settled(job_1=SettleVerdict.LOCKED)
+    assert bench.driver.attempts_to_renew() == [first.key]
 
-    again = bench.until(Settle, within=LOCKED_RETRY)
+    again = bench.until(Settle, within=LOCKED_RETRY_SECONDS)
     assert [(report.job, report.sent_before) for report in again.reports] == [(first, False)]
     bench.settled()
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
 
 
 def test_a_failed_settle_keeps_its_reports_and_marks_them_as_sent():
@@ -422,7 +435,7 @@ def test_a_failed_settle_keeps_its_reports_and_marks_them_as_sent():
     bench.finished(*jobs)
     bench.failed(Settle)
     again = bench.until(Settle, within=0.3)
-    assert set(bench.driver.beating()) == {job.key for job in jobs}
+    assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
     rest = only(bench.settled(), Settle)
 
     sent = (*again.reports, *rest.reports)
@@ -506,12 +519,12 @@ def test_a_renewal_extends_from_the_instant_before_it_was_sent():
     bench = Bench(lease=30.0)
     first, second = bench.running(2)
     second_lease = second._replace(lease_seconds=6.0)
-    bench.driver._held.running[second.key].job = second_lease
+    bench.driver._attempts.running[second.key].job = second_lease
     bench.now += 3
     renewals = {first: Renewal.RENEWED, second: Renewal.RENEWED}
 
-    extends = of_kind(bench.renewed(renewals, took=1.0), Extend)
-    assert extends == [Extend(first.key, bench.now + 29), Extend(second.key, bench.now + 5)]
+    extends = of_kind(bench.renewed(renewals, took=1.0), ExtendLease)
+    assert extends == [ExtendLease(first.key, bench.now + 29), ExtendLease(second.key, bench.now + 5)]
 
 
 def test_a_cancel_is_told_to_the_handler():
@@ -521,7 +534,7 @@ def test_a_cancel_is_told_to_the_handler():
 
     commands = bench.renewed({job: Renewal.CANCEL_REQUESTED})
     assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.CANCEL)]
-    assert len(of_kind(commands, Extend)) == 1
+    assert len(of_kind(commands, ExtendLease)) == 1
 
 
 def test_a_lost_lease_is_told_and_renewed_no_more():
@@ -531,7 +544,7 @@ def test_a_lost_lease_is_told_and_renewed_no_more():
 
     commands = bench.renewed({job: Renewal.LOST, other: Renewal.RENEWED})
     assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)]
-    assert bench.driver.beating() == [other.key]
+    assert bench.driver.attempts_to_renew() == [other.key]
 
 
 def test_what_a_handler_reports_after_the_loss_is_sent_all_the_same():
@@ -550,8 +563,8 @@ def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
     bench.finished(job)
 
     assert bench.renewed({job: Renewal.LOST}) == []
-    bench.settled(job_1=Verdict.LOCKED)
-    assert bench.driver.beating() == [job.key]
+    bench.settled(job_1=SettleVerdict.LOCKED)
+    assert bench.driver.attempts_to_renew() == [job.key]
 
 
 def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
@@ -561,9 +574,11 @@ def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
     assert bench.until(StopHandler, within=60.0) == StopHandler(job.key, StopReason.LEASE_LOST)
     assert bench.now == START + 30
     assert of_kind(bench.tick(1), StopHandler) == []
-    assert bench.driver.beating() == [job.key]
+    assert bench.driver.attempts_to_renew() == [job.key]
 
-    assert of_kind(bench.renewed({job: Renewal.RENEWED}), Extend) == [Extend(job.key, bench.now + 30)]
+    assert of_kind(bench.renewed({job: Renewal.RENEWED}), ExtendLease) == [
+        ExtendLease(job.key, bench.now + 30)
+    ]
 
 
 def test_a_row_that_somebody_else_has_locked_is_no_loss():
@@ -571,7 +586,7 @@ def test_a_row_that_somebody_else_has_locked_is_no_loss():
     [job] = bench.running()
 
     assert bench.renewed({job: Renewal.UNKNOWN}) == []
-    assert bench.driver.beating() == [job.key]
+    assert bench.driver.attempts_to_renew() == [job.key]
 
 
 def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
@@ -590,7 +605,7 @@ def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own
     bench = Bench(lease=lease)
     bench.running(1, lease_seconds=own)
 
-    assert bench.driver.beat_every() == pytest.approx(seconds)
+    assert bench.driver.heartbeat_interval() == pytest.approx(seconds)
 
 
 # Sweeps and prunes.
@@ -805,7 +820,7 @@ def test_a_worker_rests_while_every_command_is_under_way():
         assert not spins(bench)
 
     assert bench.now > START + 60
-    assert other.key in bench.driver.beating()
+    assert other.key in bench.driver.attempts_to_renew()
 
 
 # Pauses.
@@ -859,7 +874,7 @@ def test_what_runs_goes_on_under_a_pause():
     [job] = bench.running()
 
     assert bench.paused("mail", names=[job.name]) == []
-    assert bench.driver.beating() == [job.key]
+    assert bench.driver.attempts_to_renew() == [job.key]
     assert [report.job for report in only(bench.finished(job), Settle).reports] == [job]
 
 
@@ -951,7 +966,7 @@ def test_after_a_while_it_is_looked_through_from_its_head_again():
     bench.scanned(mail=0)
     bench.claimed(0, start_after=places(1))
     bench.claimed(0, start_after=places(1))
-    bench.tick(LOOK_AGAIN)
+    bench.tick(MIN_RESTART_SECONDS)
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
 
@@ -964,7 +979,7 @@ def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
     bench.claimed(0, start_after=places(1))
     [job] = bench.new_jobs(1)
     bench.claimed([job], start_after=places(1))
-    bench.now += LOOK_AGAIN
+    bench.now += MIN_RESTART_SECONDS
     bench.finished(job)
 
     assert bench.scanned(mail=0) == [Claim("mail", 1, 1, ("a",))]
@@ -983,25 +998,28 @@ def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
 
 
 def test_a_long_look_is_not_begun_anew_before_its_end():
-    pauses = Pauses()
-    pauses.learn(Paused(START, frozenset(), frozenset({"a"})))
+    pauses = PauseTracker()
+    pauses.update_from(Paused(START, frozenset(), frozenset({"a"})))
     for number in range(1, 9):
-        now = START + number * LOOK_AGAIN
-        command = pauses.claim("mail", 10, 10, now)
+        now = START + number * MIN_RESTART_SECONDS
+        command = pauses.build_claim("mail", 10, 10, now)
         assert command.start_after == tuple(places(number - 1) if number > 1 else ())
-        assert pauses.answered(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
+        assert pauses.record_answer(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
 
 
-@pytest.mark.parametrize(("took", "rest"), [(1.0, LOOK_AGAIN), (10.0, 10.0 * LOOK_SHARE), (3600.0, LOOK_CAP)])
+@pytest.mark.parametrize(
+    ("took", "rest"),
+    [(1.0, MIN_RESTART_SECONDS), (10.0, 10.0 * RESTART_FACTOR), (3600.0, MAX_RESTART_SECONDS)],
+)
 def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, rest):
-    pauses = Pauses()
-    pauses.learn(Paused(START, frozenset(), frozenset({"a"})))
+    pauses = PauseTracker()
+    pauses.update_from(Paused(START, frozenset(), frozenset({"a"})))
     for now in (START, START + took):
-        command = pauses.claim("mail", 1, 1, now)
-        pauses.answered(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
+        command = pauses.build_claim("mail", 1, 1, now)
+        pauses.record_answer(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
 
-    assert pauses.claim("mail", 1, 1, now + rest - 0.1).start_after
-    assert not pauses.claim("mail", 1, 1, now + rest).start_after
+    assert pauses.build_claim("mail", 1, 1, now + rest - 0.1).start_after
+    assert not pauses.build_claim("mail", 1, 1, now + rest).start_after
 
 
 def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
@@ -1036,14 +1054,14 @@ def test_one_locked_row_after_a_lost_reply_stops_no_claims():
     bench.until(Settle, within=10)
     assert bench.kinds() & {Scan, Claim} == set(), "nothing is taken on while reports cannot be written"
 
-    bench.settled(job_1=Verdict.LOCKED)
+    bench.settled(job_1=SettleVerdict.LOCKED)
 
     assert Scan in bench.kinds()
 
 
 def test_a_report_that_cannot_be_written_does_not_keep_the_others_from_it(monkeypatch):
     """A row that is damaged, or more text than a statement takes: all would be sent again, for ever."""
-    monkeypatch.setattr(module, "BATCH", 8)
+    monkeypatch.setattr(module, "BATCH_SIZE", 8)
     bench = Bench(concurrency=8)
     jobs = bench.running(8)
     bench.finished(*jobs)
@@ -1073,7 +1091,7 @@ def test_results_are_kept_while_none_can_be_written():
 
     fail_for(bench, 100.0)
 
-    assert set(bench.driver.beating()) == {job.key for job in jobs}
+    assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
 
 def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker_goes_on():
@@ -1081,7 +1099,7 @@ def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker
     [bad] = bench.running(1)
     bench.finished(bad)
     fail_for(bench, 16.0)
-    assert bench.driver.beating() == [bad.key]
+    assert bench.driver.attempts_to_renew() == [bad.key]
 
     probe = only(bench.scanned(mail=0, reports=0), Claim)
     assert (probe.limit, probe.more_queues) == (1, ()), "its report tells whether others can be written"
@@ -1093,7 +1111,7 @@ def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker
     bench.settled()
 
     fail_for(bench, 16.0)
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
 
 
 def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_no_other():
@@ -1101,16 +1119,16 @@ def test_a_report_that_cannot_be_written_is_given_up_some_day_also_if_there_is_n
     [bad] = bench.running(1)
     bench.finished(bad)
 
-    fail_for(bench, module.LONGEST_KEPT + 10.0)
+    fail_for(bench, module.MAX_UNWRITABLE_SECONDS + 10.0)
 
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
 
 
 def test_a_drain_looks_again_after_the_end_of_a_handler_that_had_completed_its_job():
     """What it did after its block may have enqueued another."""
     bench = Bench(drain=True, concurrency=10)
     [job] = bench.running(1)
-    bench.feed(Completed(bench.now, job.key))
+    bench.feed(AtomicCommitted(bench.now, job.key))
     bench.until(Scan, within=1.0)
     bench.scanned()
 

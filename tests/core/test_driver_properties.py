@@ -16,52 +16,52 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from django_backwave.core.driver.driver import (
-    BATCH,
+    BATCH_SIZE,
     FLUSH_GRACE,
-    LINGER,
-    LOCKED_RETRY,
-    LONGEST_KEPT,
+    LINGER_SECONDS,
+    LOCKED_RETRY_SECONDS,
+    MAX_ERROR_BACKOFF,
+    MAX_UNWRITABLE_SECONDS,
     STOP_GRACE,
-    TROUBLE_CAP,
     Driver,
     WorkerOptions,
 )
 from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
-from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, Prefetch
-from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
+from django_backwave.core.driver.prefetch import HAND_BACK_SECONDS, MAX_PREFETCHED, PrefetchEstimator
+from django_backwave.core.driver.watermarks import MIN_HINT_SECONDS
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
-    Began,
-    Chore,
-    ChoreDone,
+    AtomicCommitted,
     Claim,
     ClaimAnswered,
     Command,
     CommandFailed,
-    Completed,
     Event,
     Exit,
-    Extend,
+    ExtendLease,
     Finished,
-    Overdue,
+    MaintenanceDone,
+    MaintenanceTask,
     Paused,
     QueuePosition,
     ReleaseUnknown,
     Renewal,
     Renewed,
     Report,
+    ReportOverdue,
+    ReportStuck,
     Scan,
     Scanned,
     Settle,
     Settled,
+    SettleVerdict,
     Start,
     StopHandler,
     StopReason,
     StopRequested,
     StoreCommand,
-    Stuck,
     Tick,
-    Verdict,
+    TimeoutStarted,
     Withdraw,
     Withdrawn,
     Woken,
@@ -114,11 +114,11 @@ class World(RuleBasedStateMachine):
         self.told_to_stop: set[AttemptKey] = set()  # at a shutdown
         self.overdue: set[AttemptKey] = set()  # reported, and not ended
         self.completed: set[AttemptKey] = set()  # by a block of the handler, which goes on
-        self.ahead = Prefetch(self.concurrency)  # our own, told the same
+        self.ahead = PrefetchEstimator(self.concurrency)  # our own, told the same
         self.wary = False  # the last claim passed over jobs that may not wait
         self.marks: dict[str, dict[QueuePosition, float]] = {}  # what full claims have taken, and when
         self.started = self.events = 0
-        self.last_trouble = START - TROUBLE_CAP
+        self.last_trouble = START - MAX_ERROR_BACKOFF
         self.stopped_at: float | None = None
         self.exited = False
         self.driver = Driver(
@@ -226,24 +226,26 @@ class World(RuleBasedStateMachine):
     @rule(data=st.data())
     def settle_is_answered(self, data: Any) -> None:
         command = self.close(Settle)
-        any_verdict = st.sampled_from([Verdict.APPLIED, Verdict.APPLIED, Verdict.STALE, Verdict.LOCKED])
+        any_verdict = st.sampled_from(
+            [SettleVerdict.APPLIED, SettleVerdict.APPLIED, SettleVerdict.STALE, SettleVerdict.LOCKED]
+        )
         few = [data.draw(any_verdict) for _ in command.reports[:5]]
         self.settle(command, few)
 
-    def settle(self, command: Settle, few: list[Verdict]) -> None:
+    def settle(self, command: Settle, few: list[SettleVerdict]) -> None:
         """Give the first reports these verdicts; the others are applied."""
-        verdicts = dict.fromkeys((each.job.key for each in command.reports), Verdict.APPLIED)
+        verdicts = dict.fromkeys((each.job.key for each in command.reports), SettleVerdict.APPLIED)
         verdicts |= zip(verdicts, few, strict=False)
         for key, verdict in verdicts.items():
-            if verdict is Verdict.LOCKED:
-                self.ended[key] = self.now + LOCKED_RETRY
+            if verdict is SettleVerdict.LOCKED:
+                self.ended[key] = self.now + LOCKED_RETRY_SECONDS
             else:
                 del self.ended[key]
                 self.final.add(key)
                 self.doubtful.discard(key)
         self.unwritten = False
         started = {each.job.key for each in command.reports if each.started_after is not None}
-        if any(verdict is Verdict.APPLIED and key in started for key, verdict in verdicts.items()):
+        if any(verdict is SettleVerdict.APPLIED and key in started for key, verdict in verdicts.items()):
             self.wrote_at = self.now
         self.feed(Settled(self.now, verdicts))
 
@@ -271,7 +273,7 @@ class World(RuleBasedStateMachine):
             while ready := self.running.keys() - self.time_outs.keys():
                 self.end(sorted(ready), took=QUICK)
             self.the_inbox_is_read()
-            self.time_passes(LINGER)
+            self.time_passes(LINGER_SECONDS)
 
     @precondition(lambda self: self.waiting)
     @rule(share=st.sampled_from([0.0, 0.01]))
@@ -284,11 +286,11 @@ class World(RuleBasedStateMachine):
                 self.bring(share)
             self.time_passes(0.1)
 
-    @precondition(lambda self: self.of(Chore, ReleaseUnknown))
+    @precondition(lambda self: self.of(MaintenanceTask, ReleaseUnknown))
     @rule(more=st.booleans())
     def upkeep_is_answered(self, more: bool) -> None:
-        command = self.close(Chore, ReleaseUnknown)
-        self.feed(ChoreDone(self.now, command, more and not isinstance(command, ReleaseUnknown)))
+        command = self.close(MaintenanceTask, ReleaseUnknown)
+        self.feed(MaintenanceDone(self.now, command, more and not isinstance(command, ReleaseUnknown)))
 
     @precondition(lambda self: self.open)
     @rule(data=st.data())
@@ -308,7 +310,7 @@ class World(RuleBasedStateMachine):
                     self.suspects.add(job.key)
                 if (
                     self.now - self.outdone.get(job.key, self.now) >= lease
-                    or self.now - since >= LONGEST_KEPT
+                    or self.now - since >= MAX_UNWRITABLE_SECONDS
                 ):
                     self.lost.add(job.key)
         self.feed(CommandFailed(self.now, command))
@@ -318,7 +320,7 @@ class World(RuleBasedStateMachine):
     def a_handler_with_a_time_out_begins(self, seconds: float) -> None:
         key = min(self.untimed)
         self.time_outs[key] = self.now + seconds
-        self.feed(Began(self.now, key, seconds))
+        self.feed(TimeoutStarted(self.now, key, seconds))
 
     @precondition(lambda self: self.untimed)
     @rule()
@@ -345,7 +347,7 @@ class World(RuleBasedStateMachine):
         for key in keys:
             self.completed.add(key)
             self.time_outs.pop(key, None)
-            self.feed(Completed(self.now, key))
+            self.feed(AtomicCommitted(self.now, key))
         if ends:
             self.end(keys, took=QUICK)
 
@@ -386,7 +388,7 @@ class World(RuleBasedStateMachine):
         for each in ends:
             key = each.job.key
             if each.took is not None:
-                self.ahead.ran(each.took)
+                self.ahead.record_run_time(each.took)
             if key in self.completed:
                 self.completed.discard(key)
             elif key not in self.overdue:
@@ -398,7 +400,7 @@ class World(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def a_heartbeat_returns(self, data: Any) -> None:
-        asked = self.driver.beating()
+        asked = self.driver.attempts_to_renew()
         some = data.draw(st.lists(st.sampled_from(list(Renewal)), min_size=1, max_size=9), label="renewals")
         answers = {key: some[number % len(some)] for number, key in enumerate(asked)}
         settling = {each.job.key for command in self.of(Settle) for each in command.reports}
@@ -411,7 +413,7 @@ class World(RuleBasedStateMachine):
         told = {(each.key, each.reason) for each in commands if isinstance(each, StopHandler)}
         assert {(key, StopReason.LEASE_LOST) for key in lost} <= told
         assert {(key, StopReason.CANCEL) for key in cancelled} <= told
-        assert renewed == {each.key for each in commands if isinstance(each, Extend)}
+        assert renewed == {each.key for each in commands if isinstance(each, ExtendLease)}
         self.lost |= lost
 
     @rule(queue=st.sampled_from([None, *QUEUES]), more=st.booleans())
@@ -442,7 +444,7 @@ class World(RuleBasedStateMachine):
         self.events += not isinstance(event, Tick)
         commands = self.driver.step(event)
         if self.exited:  # a heartbeat may still come back, to handlers that were left behind
-            assert all(isinstance(command, StopHandler | Extend) for command in commands)
+            assert all(isinstance(command, StopHandler | ExtendLease) for command in commands)
         for command in commands:
             self.check(command, event)
         return commands
@@ -460,15 +462,15 @@ class World(RuleBasedStateMachine):
                 assert key in self.running.keys() - self.timed_out.keys() - self.told_to_stop, "told once"
                 assert self.time_outs[key] <= self.now
                 self.timed_out[key] = self.now
-            case StopHandler(key) | Extend(key):
+            case StopHandler(key) | ExtendLease(key):
                 assert key in self.code_running | self.ended.keys()
-            case Overdue(made):
+            case ReportOverdue(made):
                 key = made.job.key
                 assert key in self.running.keys() - self.overdue, "reported once, and only who did not stop"
                 assert self.timed_out[key] + TIMEOUT_GRACE <= self.now + GRAIN
                 self.overdue.add(key)
                 self.ended[key] = self.now
-            case Stuck(overdue):
+            case ReportStuck(overdue):
                 assert overdue == len(self.overdue)
                 assert overdue * 2 > self.concurrency
                 assert self.stopped_at is None
@@ -476,9 +478,9 @@ class World(RuleBasedStateMachine):
             case Exit(stuck):
                 self.check_exit({job.key for job in stuck})
             case _:
-                assert not (command in self.open if isinstance(command, Chore) else self.of(type(command))), (
-                    "one of a kind is under way at most"
-                )
+                assert not (
+                    command in self.open if isinstance(command, MaintenanceTask) else self.of(type(command))
+                ), "one of a kind is under way at most"
                 self.check_order(command)
                 self.open.append(command)
 
@@ -501,9 +503,9 @@ class World(RuleBasedStateMachine):
         if news and all(self.is_paused(jobs[key]) for key in keys & jobs.keys()):
             pass
         elif self.stopped_at is None:
-            self.ahead.was_wrong()
+            self.ahead.record_overestimate()
             oldest = min((self.waits_since[key] for key in self.waiting), default=self.now)
-            assert self.inbox or oldest + HAND_BACK_AFTER <= self.now + GRAIN
+            assert self.inbox or oldest + HAND_BACK_SECONDS <= self.now + GRAIN
         back = [self.waiting.pop(key) for key in list(self.waiting) if key in keys]
         reports = [report(job, Released())._replace(started_after=None) for job in back]
         self.inbox.append(Withdrawn(self.now, reports))
@@ -515,7 +517,7 @@ class World(RuleBasedStateMachine):
                 assert not self.of(ReleaseUnknown), "it would hand back what this claim returns"
             case Settle(reports):
                 keys = [each.job.key for each in reports]
-                assert 1 <= len(keys) == len(set(keys)) <= BATCH
+                assert 1 <= len(keys) == len(set(keys)) <= BATCH_SIZE
                 assert set(keys) <= self.ended.keys(), "written once, and only what has ended"
                 assert {each.job.key for each in reports if each.sent_before} == self.doubtful & set(keys)
             case ReleaseUnknown(known):
@@ -528,7 +530,7 @@ class World(RuleBasedStateMachine):
         assert frozenset(command.skip_names) == self.paused_names
         free = self.concurrency - self.busy
         assert command.slots == min(command.limit, max(0, free)), "for these nobody has to wait"
-        assert 1 <= command.limit <= min(BATCH, free + (0 if self.wary else self.ahead.room))
+        assert 1 <= command.limit <= min(BATCH_SIZE, free + (0 if self.wary else self.ahead.room))
         assert self.max_jobs is None or self.started + command.limit <= self.max_jobs
         if self.unwritten:
             assert not self.ended.keys() - self.lost - self.suspects, "what is held stays bounded"
@@ -536,7 +538,7 @@ class World(RuleBasedStateMachine):
         assert not self.withdrawing, "what is handed back would be claimed again"
         assert len({place.priority for place in command.start_after}) == len(command.start_after)
         if not command.skip_names:
-            since = self.now - FROM_THE_HEAD_EVERY - GRAIN
+            since = self.now - MIN_HINT_SECONDS - GRAIN
             known = self.marks.get(command.queue, {})
             assert set(command.start_after) <= {place for place, at in known.items() if at >= since}
 
@@ -557,11 +559,11 @@ class World(RuleBasedStateMachine):
     @invariant()
     def the_heartbeat_covers_all_that_is_held_and_not_lost(self) -> None:
         if not self.exited:
-            assert set(self.driver.beating()) == self.held - self.lost
+            assert set(self.driver.attempts_to_renew()) == self.held - self.lost
 
     @invariant()
     def what_is_held_has_a_bound(self) -> None:
-        assert self.busy <= self.concurrency + MOST
+        assert self.busy <= self.concurrency + MAX_PREFETCHED
 
     @invariant()
     def nothing_waits_after_a_stop(self) -> None:
@@ -609,11 +611,11 @@ class World(RuleBasedStateMachine):
             silent = self.timed_out.keys() & self.running.keys() - self.overdue - self.completed
             assert not [key for key in silent if self.timed_out[key] + TIMEOUT_GRACE < self.now - GRAIN]
             assert not [
-                key for key in self.waiting if self.waits_since[key] + HAND_BACK_AFTER < self.now - GRAIN
+                key for key in self.waiting if self.waits_since[key] + HAND_BACK_SECONDS < self.now - GRAIN
             ]
-        well = self.now - self.last_trouble > TROUBLE_CAP
+        well = self.now - self.last_trouble > MAX_ERROR_BACKOFF
         if well and not self.exited and not self.of(Settle):
-            late = [key for key, since in self.ended.items() if since + LINGER < self.now - GRAIN]
+            late = [key for key, since in self.ended.items() if since + LINGER_SECONDS < self.now - GRAIN]
             assert not late
 
     def teardown(self) -> None:
@@ -640,7 +642,7 @@ class World(RuleBasedStateMachine):
                 case Scan():
                     self.feed(Scanned(self.now, {}, self.now))
                 case _:
-                    self.feed(ChoreDone(self.now, command, more=False))
+                    self.feed(MaintenanceDone(self.now, command, more=False))
 
     # Small things.
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.driver.dispatch import lanes_of
-from django_backwave.core.limits import Gate, LimitRow, Numbers
+from django_backwave.core.driver.dispatch import lanes_name_for
+from django_backwave.core.limits import Gate, LimitNumbers, LimitRow
 from django_backwave.core.protocol import Claim
-from django_backwave.core.retry_after import LONGEST, read_retry_after
+from django_backwave.core.retry_after import MAX_WAIT_SECONDS, read_retry_after
 from tests.core.bench import EPOCH, Bench, claimed, of_kind
 
 pytestmark = pytest.mark.rest
@@ -26,7 +26,7 @@ def test_no_period_has_more_starts_than_allowed(starts, gaps, slots):
     row, begun = LimitRow("crm", EPOCH), []
     for millis in accumulate(gaps):
         at = EPOCH + timedelta(milliseconds=millis)
-        gate = Gate(row, Numbers(None, starts, 1.0), [], at)
+        gate = Gate(row, LimitNumbers(None, starts, 1.0), [], at)
         if count := gate.room(slots):
             row = row._replace(spent=gate.level + count, spent_at=at)
             begun += [millis] * count
@@ -37,7 +37,9 @@ def test_no_period_has_more_starts_than_allowed(starts, gaps, slots):
 
 def test_one_job_tries_first_after_a_closing():
     row = LimitRow("crm", EPOCH, closed_until=EPOCH + timedelta(seconds=9))
-    gates = [Gate(row, Numbers(None, 100, 60), [], EPOCH + timedelta(seconds=each)) for each in (8, 9, 99)]
+    gates = [
+        Gate(row, LimitNumbers(None, 100, 60), [], EPOCH + timedelta(seconds=each)) for each in (8, 9, 99)
+    ]
 
     assert [gate.room(50) for gate in gates] == [0, 1, 10]
 
@@ -47,7 +49,7 @@ def test_one_job_tries_first_after_a_closing():
 def test_no_header_raises_or_closes_for_ever(header):
     seconds, until = read_retry_after(header)
 
-    assert 0 < seconds <= LONGEST
+    assert 0 < seconds <= MAX_WAIT_SECONDS
     assert until is None or isinstance(until - EPOCH, timedelta)
 
 
@@ -83,15 +85,15 @@ def test_a_duration_with_units_is_read(hours, minutes, milliseconds, space, uppe
         (b"1500ms", 1.5),
         ("20ms", 1),
         ("2 minutes", 120),
-        ("3d", LONGEST),
+        ("3d", MAX_WAIT_SECONDS),
         ("", 60),
         ("soon", 60),
         ("6m0", 60),
         ("2 months", 60),
-        (LONGEST, LONGEST),
+        (MAX_WAIT_SECONDS, MAX_WAIT_SECONDS),
         (600_000, 600_000),
-        (86_400_000, LONGEST),
-        (timedelta(days=40), 40 * LONGEST),
+        (86_400_000, MAX_WAIT_SECONDS),
+        (timedelta(days=40), 40 * MAX_WAIT_SECONDS),
     ],
 )
 def test_what_a_delay_counts_as(given, seconds):
@@ -125,8 +127,8 @@ def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
 def test_the_worker_that_frees_a_place_fills_it():
     bench, job = Bench(concurrency=2, poll=60), claimed(lane="crm/")
     bench.tick()
-    bench.scanned(**{lanes_of("mail"): 0.0})
+    bench.scanned(**{lanes_name_for("mail"): 0.0})
     assert not of_kind(bench.claimed([job]), Claim)
     commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
 
-    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(lanes_of("mail"), 2)]
+    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(lanes_name_for("mail"), 2)]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_backwave.core.driver.dispatch import lanes_of
-from django_backwave.core.driver.scan_timer import EAGER
+from django_backwave.core.driver.dispatch import lanes_name_for
+from django_backwave.core.driver.scan_timer import FIRST_WAIT_SECONDS
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.protocol import Claim, Scan, Start
 from tests.core.bench import of_kind
@@ -27,7 +27,7 @@ def run_one(worker, *, outcome=None, **news):
     worker.bench.woken("mail", **news)
     [start] = of_kind(worker.bench.claimed(1), Start)
     worker.bench.finished(start.job, outcome=outcome)
-    worker.run(4 * EAGER)
+    worker.run(4 * FIRST_WAIT_SECONDS)
 
 
 def test_jobs_that_come_one_by_one_cost_no_scan(worker):
@@ -51,7 +51,7 @@ def test_polls_go_on_and_find_what_nobody_has_announced(worker):
     worker.run(1.25 * POLL)
 
     assert len(worker.waits) == 1
-    assert not worker.bench.driver._scan_timer.is_told
+    assert not worker.bench.driver._scan_timer.trusts_notifications
 
 
 @pytest.mark.parametrize("news", [{"more": True}, {"more": False, "outcome": Snoozed(0.1)}], ids=str)
@@ -64,7 +64,7 @@ def test_it_scans_soon_if_jobs_may_come_unannounced(worker, news):
 def test_one_queues_calm_does_not_hide_anothers_burst(worker):
     worker.bench.woken("mail", more=True)
     worker.bench.woken("reports", more=False)
-    worker.run(4 * EAGER)
+    worker.run(4 * FIRST_WAIT_SECONDS)
 
     assert worker.sent[Scan]
 
@@ -72,7 +72,7 @@ def test_one_queues_calm_does_not_hide_anothers_burst(worker):
 def test_a_limited_job_is_claimed_from_its_lane_at_once(worker):
     [claim] = worker.bench.woken("mail", "smtp/", more=False)
 
-    assert (claim.queue, claim.more_queues) == (lanes_of("mail"), ())
+    assert (claim.queue, claim.more_queues) == (lanes_name_for("mail"), ())
 
 
 def test_a_paused_queues_lanes_are_left_alone(worker):

@@ -5,16 +5,26 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.core.driver import driver as module
-from django_backwave.core.driver.driver import LINGER
-from django_backwave.core.driver.held_attempts import Held, Holding
+from django_backwave.core.driver.driver import LINGER_SECONDS
+from django_backwave.core.driver.held_attempts import HeldAttempt, HeldAttempts
 from django_backwave.core.driver.maintenance_timer import SWEEP
-from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, WITHIN, Prefetch
-from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
+from django_backwave.core.driver.prefetch import (
+    HAND_BACK_SECONDS,
+    MAX_PREFETCHED,
+    START_WITHIN_SECONDS,
+    PrefetchEstimator,
+)
+from django_backwave.core.driver.watermarks import (
+    HINT_LIFETIME_FACTOR,
+    MAX_HINT_SECONDS,
+    MIN_HINT_SECONDS,
+    Watermarks,
+)
 from django_backwave.core.outcome import Released, Succeeded
 from django_backwave.core.protocol import (
+    AtomicCommitted,
     Claim,
     ClaimAnswered,
-    Completed,
     Exit,
     Finished,
     QueuePosition,
@@ -25,7 +35,7 @@ from django_backwave.core.protocol import (
     Start,
     StopHandler,
     StopReason,
-    Unable,
+    UnableToRun,
     Withdraw,
     Withdrawn,
 )
@@ -37,9 +47,9 @@ QUICK, SLOW = 0.001, 5.0
 
 
 def ahead(concurrency, *seconds):
-    ahead = Prefetch(concurrency)
+    ahead = PrefetchEstimator(concurrency)
     for each in seconds:
-        ahead.ran(each)
+        ahead.record_run_time(each)
     return ahead
 
 
@@ -53,20 +63,20 @@ def test_there_is_no_room_before_anything_has_run():
 )
 def test_the_room_is_what_starts_within_a_moment(concurrency, seconds, room):
     assert ahead(concurrency, seconds).room == room
-    assert room * seconds <= concurrency * WITHIN + 1e-9
+    assert room * seconds <= concurrency * START_WITHIN_SECONDS + 1e-9
 
 
 @pytest.mark.parametrize("seconds", [1e-5, 0.0])
 def test_the_room_has_a_bound_however_quick_the_jobs_are(seconds):
-    assert ahead(1000, seconds).room == MOST
+    assert ahead(1000, seconds).room == MAX_PREFETCHED
 
 
 def test_slow_jobs_take_the_room_away_at_once():
     """A single one that takes seconds is enough, whatever went before."""
     quick = ahead(10, *[QUICK] * 10_000)
-    assert quick.room == MOST
+    assert quick.room == MAX_PREFETCHED
 
-    quick.ran(SLOW)
+    quick.record_run_time(SLOW)
 
     assert quick.room == 0
 
@@ -76,16 +86,16 @@ def test_the_first_run_of_each_slot_is_forgotten_at_once():
     starting = ahead(10, *[SLOW] * 10)
     assert starting.room == 0
 
-    starting.ran(QUICK)
+    starting.record_run_time(QUICK)
 
-    assert starting.room == MOST
+    assert starting.room == MAX_PREFETCHED
 
 
 def test_quick_jobs_bring_it_back_by_and_by():
     slow = ahead(10, *[SLOW] * 11)
     rooms = []
     for _ in range(200):
-        slow.ran(QUICK)
+        slow.record_run_time(QUICK)
         rooms.append(slow.room)
 
     assert rooms == sorted(rooms)
@@ -95,10 +105,10 @@ def test_quick_jobs_bring_it_back_by_and_by():
 
 def test_a_wrong_guess_leaves_no_room_until_something_has_run_again():
     wrong = ahead(10, QUICK)
-    wrong.was_wrong()
+    wrong.record_overestimate()
     assert wrong.room == 0
 
-    wrong.ran(0.5)
+    wrong.record_run_time(0.5)
     assert wrong.room == 1, "half of what the run time says"
 
 
@@ -107,13 +117,13 @@ def test_room_follows_the_slots_that_take_part():
     rare = ahead(10, *[0.005] * 9)
     before = rare.room
     for _ in range(9):
-        rare.was_wrong()
+        rare.record_overestimate()
         for _ in range(20):
-            rare.ran(0.005)
+            rare.record_run_time(0.005)
     assert rare.room < before / 8
 
     for _ in range(1000):
-        rare.ran(0.005)
+        rare.record_run_time(0.005)
     assert rare.room == before
 
 
@@ -134,7 +144,7 @@ class Claims:
         self.numbers += len(priorities)
         jobs = [claimed(n, priority=p, queue=queue) for n, p in enumerate(priorities, start=first)]
         command = Claim(queue, len(jobs) if limit is None else limit, 0)
-        self.watermarks.answered(ClaimAnswered(self.now, command, jobs, self.now - took))
+        self.watermarks.record_answer(ClaimAnswered(self.now, command, jobs, self.now - took))
         return jobs
 
     def start_after(self, queue="mail"):
@@ -187,7 +197,7 @@ def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
     claims.bring(0)
     jobs = [claimed(101), claimed(102, queue="reports")]
     command = Claim("mail", 2, 0, more_queues=("reports",))
-    claims.watermarks.answered(ClaimAnswered(claims.now, command, jobs, claims.now))
+    claims.watermarks.record_answer(ClaimAnswered(claims.now, command, jobs, claims.now))
 
     assert (claims.start_after("mail"), claims.start_after("reports")) == ((), ())
 
@@ -205,7 +215,7 @@ def test_a_drop_is_for_one_queue_or_for_all():
 
 @pytest.mark.parametrize(
     ("took", "seconds"),
-    [(0.001, FROM_THE_HEAD_EVERY), (0.1, 0.1 * SHARE), (60.0, FROM_THE_HEAD_CAP)],
+    [(0.001, MIN_HINT_SECONDS), (0.1, 0.1 * HINT_LIFETIME_FACTOR), (60.0, MAX_HINT_SECONDS)],
     ids=["cheap", "dear", "very dear"],
 )
 def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
@@ -220,7 +230,7 @@ def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
 
     assert claims.start_after() == ()
     [job] = claims.bring(0)
-    claims.now += FROM_THE_HEAD_EVERY / 2
+    claims.now += MIN_HINT_SECONDS / 2
     assert claims.start_after() == (place(job),)
 
 
@@ -231,7 +241,7 @@ def quick_worker(concurrency=2, room=8, **options):
     """Return a worker whose jobs have been so quick that it has this room ahead; nothing is held."""
     bench = Bench(concurrency=concurrency, **options)
     bench.swept(SWEEP)
-    took = concurrency * WITHIN / room * 0.999
+    took = concurrency * START_WITHIN_SECONDS / room * 0.999
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)
     bench.claimed([job])
@@ -262,13 +272,15 @@ def withdrawn(bench, *jobs):
 def test_quick_jobs_are_claimed_ahead_of_the_slots():
     bench, jobs = ahead_of_the_slots()
 
-    assert bench.driver.beating() == [job.key for job in jobs], "the heartbeat covers what waits as well"
+    assert bench.driver.attempts_to_renew() == [job.key for job in jobs], (
+        "the heartbeat covers what waits as well"
+    )
 
 
 def test_events_pile_up_only_while_prefetched_jobs_outlast_that():
-    rests = [ahead_of_the_slots(count)[0].driver.gather_for() for count in (2, 3, 10)]
+    rests = [ahead_of_the_slots(count)[0].driver.event_batching_seconds() for count in (2, 3, 10)]
 
-    assert rests == [0, pytest.approx(WITHIN / 8 / 4, rel=0.01), LINGER / 2]
+    assert rests == [0, pytest.approx(START_WITHIN_SECONDS / 8 / 4, rel=0.01), LINGER_SECONDS / 2]
 
 
 def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_slots():
@@ -276,17 +288,17 @@ def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_s
     bench, [*completed, last] = ahead_of_the_slots()
 
     for job in completed:
-        bench.feed(Completed(bench.now, job.key))
+        bench.feed(AtomicCommitted(bench.now, job.key))
 
     assert bench.driver.wake_at(bench.now) > bench.now
-    assert bench.driver.beating() == [last.key]
+    assert bench.driver.attempts_to_renew() == [last.key]
     bench.feed(Finished(bench.now, [report(job)._replace(settled=True) for job in completed]))
     assert only(bench.finished(last), Settle).reports == (report(last),)
 
 
 def test_one_batch_is_fetched_while_another_runs(monkeypatch):
     """Handlers that wait for nothing end a batch in a moment, and shall not stand idle until the next one."""
-    monkeypatch.setattr(module, "BATCH", 5)
+    monkeypatch.setattr(module, "BATCH_SIZE", 5)
     bench = quick_worker(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
     assert only(bench.scanned(mail=0), Claim).limit == 5
@@ -332,7 +344,7 @@ def test_jobs_that_may_not_wait_start_first():
     bench, jobs = ahead_of_the_slots(jobs=jobs)
 
     assert [job.may_prefetch for job in jobs].index(False) == 4
-    starts = [held.job for held in bench.driver._held]
+    starts = [held.job for held in bench.driver._attempts]
     assert [job.may_prefetch for job in starts] == [False] * 2 + [True] * 8
     assert [job for job in starts if job.may_prefetch] == [job for job in jobs if job.may_prefetch]
 
@@ -378,7 +390,7 @@ def test_jobs_passed_over_do_not_end_the_queues_turn():
 def test_jobs_that_may_not_wait_get_a_slot_beside_floods_of_others(queues):
     """The claim after one that passed over them is for free slots, and must come to their queue."""
     bench = quick_worker(concurrency=2, room=8)
-    took = 2 * WITHIN / 8 * 0.999
+    took = 2 * START_WITHIN_SECONDS / 8 * 0.999
     bench.until(Scan, within=1.0)
     bench.scanned(**dict.fromkeys(queues, 0))
     held, claims = [], 0
@@ -406,9 +418,9 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
     bench, jobs = ahead_of_the_slots()
     began = bench.now
 
-    command = bench.until(Withdraw, within=HAND_BACK_AFTER + 1e-6)
+    command = bench.until(Withdraw, within=HAND_BACK_SECONDS + 1e-6)
 
-    assert bench.now == pytest.approx(began + HAND_BACK_AFTER)
+    assert bench.now == pytest.approx(began + HAND_BACK_SECONDS)
     assert command.keys == {job.key for job in jobs}
     settle = only(withdrawn(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
@@ -421,8 +433,8 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
     began, came = bench.now, 0
     commands = []
     while not of_kind(commands, Withdraw):
-        assert bench.now < began + HAND_BACK_AFTER + 1e-6
-        commands = bench.tick(HAND_BACK_AFTER / 5) + bench.woken("mail")
+        assert bench.now < began + HAND_BACK_SECONDS + 1e-6
+        commands = bench.tick(HAND_BACK_SECONDS / 5) + bench.woken("mail")
         if Scan in bench.kinds():
             commands += bench.scanned(mail=0)
         if Claim in bench.kinds():
@@ -436,14 +448,14 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
 def test_an_empty_claim_gives_no_more_patience():
     bench, _ = ahead_of_the_slots(count=4)
     began = bench.now
-    bench.until(Scan, within=HAND_BACK_AFTER / 2)
+    bench.until(Scan, within=HAND_BACK_SECONDS / 2)
     bench.scanned(mail=0)
     bench.claimed(0)
     assert bench.now > began
 
     bench.until(Withdraw, within=1.0)
 
-    assert bench.now <= began + HAND_BACK_AFTER + 1e-6
+    assert bench.now <= began + HAND_BACK_SECONDS + 1e-6
 
 
 def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
@@ -518,9 +530,9 @@ def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
     bench, jobs = ahead_of_the_slots(count=2)
 
     assert of_kind(bench.paused("mail"), Withdraw) == []
-    assert of_kind(bench.tick(HAND_BACK_AFTER * 2), Withdraw) == []
+    assert of_kind(bench.tick(HAND_BACK_SECONDS * 2), Withdraw) == []
     assert of_kind(bench.stop(), Withdraw) == []
-    assert set(bench.driver.beating()) == {job.key for job in jobs}
+    assert set(bench.driver.attempts_to_renew()) == {job.key for job in jobs}
 
 
 def test_nothing_is_claimed_while_something_is_taken_back():
@@ -535,7 +547,7 @@ def test_nothing_is_claimed_while_something_is_taken_back():
     assert len(of_kind(commands, Withdraw)) == 1
 
     commands += bench.feed(Finished(bench.now, [report(job)._replace(took=QUICK) for job in jobs[:5]]))
-    commands += bench.woken("mail") + bench.tick(LINGER)
+    commands += bench.woken("mail") + bench.tick(LINGER_SECONDS)
     assert of_kind(commands, Claim) + of_kind(commands, Scan) == []
 
     assert {Claim, Scan} & {type(command) for command in withdrawn(bench, *jobs[5:])}
@@ -545,7 +557,7 @@ def test_there_is_one_withdrawal_at_a_time():
     bench, jobs = ahead_of_the_slots()
     assert bench.until(Withdraw, within=1.0).keys == {job.key for job in jobs}
 
-    assert of_kind(bench.paused("mail") + bench.tick(HAND_BACK_AFTER) + bench.stop(), Withdraw) == []
+    assert of_kind(bench.paused("mail") + bench.tick(HAND_BACK_SECONDS) + bench.stop(), Withdraw) == []
 
 
 def test_a_withdrawal_begins_at_every_queues_head_again():
@@ -560,7 +572,7 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
 
 def test_names_that_the_worker_is_unable_to_run_are_skipped_beside_paused_ones_and_a_drain_ends():
     bench = Bench(drain=True)
-    bench.feed(Unable(bench.now, frozenset({"apart"})))
+    bench.feed(UnableToRun(bench.now, frozenset({"apart"})))
     bench.paused(names=["paused"])
     bench.swept(SWEEP)
     commands = []
@@ -605,7 +617,7 @@ def test_a_cancel_and_the_loss_of_a_lease_reach_what_waits():
 
     assert StopHandler(jobs[8].key, StopReason.CANCEL) in commands
     assert StopHandler(jobs[9].key, StopReason.LEASE_LOST) in commands
-    assert jobs[9].key not in bench.driver.beating()
+    assert jobs[9].key not in bench.driver.attempts_to_renew()
 
 
 def test_what_waits_is_known_to_a_release_of_what_is_not():
@@ -614,7 +626,7 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
     bench.woken("mail")
     bench.failed(Claim)
 
-    assert bench.until(ReleaseUnknown, within=HAND_BACK_AFTER).known == {job.key for job in jobs}
+    assert bench.until(ReleaseUnknown, within=HAND_BACK_SECONDS).known == {job.key for job in jobs}
 
 
 # What is held.
@@ -622,93 +634,100 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
 
 def held(holding, number=1, **changes):
     job = claimed(number, **changes)
-    one = Held(job.key, job, START + 60, START)
+    one = HeldAttempt(job.key, job, START + 60, START)
     holding.add(one)
     return one
 
 
 def test_an_attempt_is_in_one_place_after_the_other():
-    holding = Holding()
+    holding = HeldAttempts()
     one = held(holding)
     key, told = one.job.key, report(one.job, Succeeded("1"))
-    assert (holding.busy, holding.idle, key in holding, holding.keys()) == (1, False, True, [key])
+    assert (holding.busy_count, holding.is_idle, key in holding, holding.keys()) == (1, False, True, [key])
 
-    holding.ended(one, told, START + 1)
-    assert (holding.busy, holding.idle, list(holding.buffered), one.write_at) == (0, False, [key], START + 1)
+    holding.buffer_report(one, told, START + 1)
+    assert (holding.busy_count, holding.is_idle, list(holding.buffered), one.write_at) == (
+        0,
+        False,
+        [key],
+        START + 1,
+    )
 
-    assert holding.sending([one]) == (told,)
-    assert (holding.busy, holding.idle, list(holding.settling)) == (0, False, [key])
+    assert holding.begin_settling([one]) == (told,)
+    assert (holding.busy_count, holding.is_idle, list(holding.settling)) == (0, False, [key])
 
-    holding.unwritten(key, START + 2, in_doubt=False)
+    holding.return_to_buffer(key, START + 2, in_doubt=False)
     assert (one.report, one.write_at) == (told._replace(passed_over=True), START + 2)
-    holding.sending([one])
-    holding.unwritten(key, START + 3, in_doubt=True)
+    holding.begin_settling([one])
+    holding.return_to_buffer(key, START + 3, in_doubt=True)
     assert one.report == told._replace(sent_before=True, passed_over=True)
     assert [each.job.key for each in holding] == holding.keys() == [key]
 
 
 def test_what_trails_has_a_slot_and_is_held_no_more():
-    holding = Holding()
+    holding = HeldAttempts()
     one = held(holding)
     key = one.job.key
 
-    holding.trail(key)
+    holding.mark_trailing(key)
 
-    assert (holding.busy, holding.idle, holding.keys(), key in holding) == (1, False, [], True)
+    assert (holding.busy_count, holding.is_idle, holding.keys(), key in holding) == (1, False, [], True)
     assert holding.get(key) is None
-    assert holding.code_running() == [one.job]
+    assert holding.jobs_with_running_code() == [one.job]
 
 
 def test_nothing_but_what_was_given_up_on_leaves_a_worker_idle():
-    holding = Holding()
-    assert holding.idle
+    holding = HeldAttempts()
+    assert holding.is_idle
     one = held(holding)
-    holding.began(one.job.key, 5.0, START)
+    holding.set_alarm(one.job.key, 5.0, START)
 
-    [told] = holding.time_outs(START + 5, stopping=False, random=float)
+    [told] = holding.enforce_timeouts(START + 5, stopping=False, random=float)
     assert told == StopHandler(one.job.key, StopReason.TIMEOUT)
-    assert holding.time_outs(START + 6, stopping=False, random=float) == []
-    overdue, lost = holding.time_outs(holding.next_alarm(stopping=True), stopping=True, random=float)
+    assert holding.enforce_timeouts(START + 6, stopping=False, random=float) == []
+    overdue, lost = holding.enforce_timeouts(
+        holding.next_alarm_at(stopping=True), stopping=True, random=float
+    )
 
     assert (overdue.report.job, lost) == (one.job, StopHandler(one.job.key, StopReason.LEASE_LOST))
-    assert not holding.idle
-    holding.sending([one])
+    assert not holding.is_idle
+    holding.begin_settling([one])
     del holding.settling[one.job.key]
-    assert (holding.idle, holding.busy) == (True, 1)
+    assert (holding.is_idle, holding.busy_count) == (True, 1)
 
 
 def test_a_lease_that_is_over_is_told_once_and_first_of_those_that_end_first():
-    holding = Holding()
+    holding = HeldAttempts()
     first, second = held(holding, 1), held(holding, 2)
-    holding.renewed(first, START + 1)
-    assert holding.next_lapse() == START + 1
-    assert holding.lapsed(START) == []
+    holding.extend_lease(first, START + 1)
+    assert holding.next_lapse_at() == START + 1
+    assert holding.stop_lapsed_handlers(START) == []
 
-    assert holding.lapsed(START + 1) == [StopHandler(first.job.key, StopReason.LEASE_LOST)]
-    assert holding.lapsed(START + 2) == []
-    assert holding.next_lapse() == START + 60
+    assert holding.stop_lapsed_handlers(START + 1) == [StopHandler(first.job.key, StopReason.LEASE_LOST)]
+    assert holding.stop_lapsed_handlers(START + 2) == []
+    assert holding.next_lapse_at() == START + 60
     second.lost = True
-    assert holding.lapsed(START + 60) == []
-    assert holding.next_lapse() == float("inf")
+    assert holding.stop_lapsed_handlers(START + 60) == []
+    assert holding.next_lapse_at() == float("inf")
 
 
 def test_leases_that_are_renewed_are_looked_at_again_when_the_earlier_end_has_come():
-    holding = Holding()
+    holding = HeldAttempts()
     one = held(holding)
-    holding.renewed(one, START + 80)
-    assert holding.next_lapse() == START + 60  # nobody has looked since
+    holding.extend_lease(one, START + 80)
+    assert holding.next_lapse_at() == START + 60  # nobody has looked since
 
-    assert holding.lapsed(START + 60) == []
-    assert holding.next_lapse() == START + 80
-    assert holding.lapsed(START + 80) == [StopHandler(one.job.key, StopReason.LEASE_LOST)]
+    assert holding.stop_lapsed_handlers(START + 60) == []
+    assert holding.next_lapse_at() == START + 80
+    assert holding.stop_lapsed_handlers(START + 80) == [StopHandler(one.job.key, StopReason.LEASE_LOST)]
 
 
 def test_an_attempt_that_has_ended_alarms_nobody():
-    holding = Holding()
+    holding = HeldAttempts()
     one = held(holding)
-    holding.began(one.job.key, 5.0, START)
-    assert holding.next_alarm(stopping=False) == START + 5
+    holding.set_alarm(one.job.key, 5.0, START)
+    assert holding.next_alarm_at(stopping=False) == START + 5
 
-    assert holding.drop(one.job.key) is one
-    assert holding.next_alarm(stopping=False) == float("inf")
-    assert holding.time_outs(START + 5, stopping=False, random=float) == []
+    assert holding.remove_running(one.job.key) is one
+    assert holding.next_alarm_at(stopping=False) == float("inf")
+    assert holding.enforce_timeouts(START + 5, stopping=False, random=float) == []

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_backwave.core.signature import as_text, breach, from_text
+from django_backwave.core.signature import as_text, find_incompatibility, from_text
 
 pytestmark = pytest.mark.rest
 
@@ -53,21 +53,21 @@ def test_text_reads_back_as_the_same_signature(made: Signature) -> None:
     assert [(each.name, each.kind) for each in from_text(text).parameters.values()] == [
         (each.name, each.kind) for each in made.parameters.values()
     ]
-    assert breach(made, from_text(text)) is None
+    assert find_incompatibility(made, from_text(text)) is None
 
 
 @given(signatures(), signatures(), st.integers(0, 6), st.sets(st.sampled_from("abcdef")))
 def test_no_call_is_lost_without_a_word(
     before: Signature, after: Signature, number: int, names: set[str]
 ) -> None:
-    if breach(before, after) is None and fits(before, number, names):
+    if find_incompatibility(before, after) is None and fits(before, number, names):
         assert fits(after, number, names)
 
 
 @given(signatures(), signatures())
 def test_a_breach_of_binding_is_one_of_a_call_that_did_fit(before: Signature, after: Signature) -> None:
     """Among all calls over these names there is one, unless it is the places that have changed."""
-    reason = breach(before, after)
+    reason = find_incompatibility(before, after)
     if reason is None or reason == MOVED:
         return
 
@@ -109,7 +109,7 @@ def test_neither_annotations_nor_defaults_count() -> None:
     ],
 )
 def test_what_every_stored_call_survives(before: str, after: str) -> None:
-    assert breach(from_text(before), from_text(after)) is None
+    assert find_incompatibility(from_text(before), from_text(after)) is None
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_what_every_stored_call_survives(before: str, after: str) -> None:
     ],
 )
 def test_what_some_stored_call_does_not(before: str, after: str, reason: str) -> None:
-    told = breach(from_text(before), from_text(after))
+    told = find_incompatibility(from_text(before), from_text(after))
 
     assert told is not None
     assert any(each in told for each in reason.split("|"))

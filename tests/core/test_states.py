@@ -5,9 +5,9 @@ import pytest
 from django_backwave.core.states import (
     FAILURES,
     GIVEN_UP,
-    MOVES,
     REQUEUEABLE,
     TERMINAL,
+    TRANSITIONS,
     AttemptOutcome,
     JobState,
 )
@@ -53,19 +53,19 @@ def test_the_stored_outcomes_never_change():
     ],
 )
 def test_a_state_leads_to_these_and_no_others(state, next_states):
-    assert MOVES[state] == next_states
+    assert TRANSITIONS[state] == next_states
 
 
 def test_terminal_states_are_left_by_a_requeue_or_a_discard_only():
     assert {state for state in JobState if state.is_terminal} == TERMINAL
-    assert {state for state in TERMINAL if MOVES[state] >= {READY, WAITING}} == REQUEUEABLE
-    assert {state for state in TERMINAL if CANCELLED in MOVES[state]} == GIVEN_UP
+    assert {state for state in TERMINAL if TRANSITIONS[state] >= {READY, WAITING}} == REQUEUEABLE
+    assert {state for state in TERMINAL if CANCELLED in TRANSITIONS[state]} == GIVEN_UP
     assert {SUCCEEDED} == TERMINAL - REQUEUEABLE
 
 
 def test_every_state_is_reached_from_the_two_in_which_jobs_begin():
     reached = {WAITING, READY}
-    while (further := reached.union(*(MOVES[state] for state in reached))) != reached:
+    while (further := reached.union(*(TRANSITIONS[state] for state in reached))) != reached:
         reached = further
 
     assert reached == set(JobState)

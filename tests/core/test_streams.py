@@ -38,7 +38,7 @@ class Arrivals:
             while self._coming and self._coming[0] <= bench.now:
                 self._ready.append(self._coming.pop(0))
                 if self.notifies and self._throttle.permits("default", "mail"):
-                    bench.woken("mail", more=self._throttle.is_tight("default", "mail"))
+                    bench.woken("mail", more=self._throttle.is_near_limit("default", "mail"))
             if bench.open:
                 self._answer()
             else:
@@ -64,7 +64,10 @@ class Arrivals:
 
 
 def test_a_stream_begins_where_notifications_are_left_out():
-    assert (streams.IN_A_ROW, streams.ENDS_AFTER) == (notify.BURST, 2 * notify.SPACING)
+    assert (streams.MIN_STREAM_JOBS, streams.STREAK_END_SECONDS) == (
+        notify.BURST_SIZE,
+        2 * notify.SPACING_SECONDS,
+    )
 
 
 @pytest.mark.parametrize("every", [0.001, 0.005])
@@ -80,7 +83,7 @@ def test_a_job_of_a_stream_waits_for_no_notification(every):
     assert worker.sent[Scan] <= 15 * 500 * every
 
 
-@pytest.mark.parametrize("jobs", [1, streams.IN_A_ROW - 1])
+@pytest.mark.parametrize("jobs", [1, streams.MIN_STREAM_JOBS - 1])
 def test_a_few_jobs_cost_no_empty_claim(jobs):
     worker = Arrivals()
     worker.come(jobs, every=0.01)

@@ -6,24 +6,24 @@ import pytest
 
 from django_backwave.core.driver.driver import STOP_GRACE
 from django_backwave.core.driver.held_attempts import TIMEOUT_GRACE
-from django_backwave.core.outcome import TIMED_OUT_CLASS, Released, TimedOut, timed_out
+from django_backwave.core.outcome import TIMED_OUT_CLASS, Released, TimedOut, timeout_outcome
 from django_backwave.core.protocol import (
-    Began,
+    AtomicCommitted,
     Claim,
     ClaimAnswered,
-    Completed,
     Exit,
     Finished,
-    Overdue,
     ReleaseUnknown,
     Renewal,
+    ReportOverdue,
+    ReportStuck,
     Scan,
     Settle,
+    SettleVerdict,
     Start,
     StopHandler,
     StopReason,
-    Stuck,
-    Verdict,
+    TimeoutStarted,
 )
 from tests.core.bench import Bench, of_kind, only, report
 
@@ -34,7 +34,7 @@ def begun(bench, count=1, timeout=TIMEOUT, **changes):
     """Start jobs whose handlers have begun, with a timeout."""
     jobs = bench.running(count, **changes)
     for job in jobs:
-        assert of_kind(bench.feed(Began(bench.now, job.key, timeout)), StopHandler) == []
+        assert of_kind(bench.feed(TimeoutStarted(bench.now, job.key, timeout)), StopHandler) == []
     return jobs
 
 
@@ -56,7 +56,7 @@ def overdue(bench, count=1):
     jobs = begun(bench, count)
     bench.tick(TIMEOUT)
     commands = bench.tick(TIMEOUT_GRACE)
-    assert len(of_kind(commands, Overdue)) == count
+    assert len(of_kind(commands, ReportOverdue)) == count
     return jobs
 
 
@@ -76,7 +76,7 @@ def test_the_worker_wakes_up_for_it():
 
     assert bench.until(StopHandler, within=60) == StopHandler(job.key, StopReason.TIMEOUT)
     assert bench.now == began_at + TIMEOUT
-    bench.until(Overdue, within=60)
+    bench.until(ReportOverdue, within=60)
     assert bench.now == began_at + TIMEOUT + TIMEOUT_GRACE
 
 
@@ -87,7 +87,7 @@ def test_a_database_in_trouble_keeps_no_time_out_waiting():
     bench.tick(0.03)
     bench.failed(Claim)
 
-    assert bench.driver.wake_at(bench.now) < bench.driver._quiet_until
+    assert bench.driver.wake_at(bench.now) < bench.driver._backoff_until
     assert bench.until(StopHandler, within=0.2).key == job.key
 
 
@@ -97,7 +97,7 @@ def test_the_time_counts_from_the_begin_and_not_from_the_claim():
     [job] = bench.running()
     bench.tick(3600)
 
-    bench.feed(Began(bench.now, job.key, TIMEOUT))
+    bench.feed(TimeoutStarted(bench.now, job.key, TIMEOUT))
 
     assert bench.until(StopHandler, within=60).key == job.key
 
@@ -107,7 +107,7 @@ def test_without_a_time_out_nothing_is_told():
     bench.running()
 
     bench.renewed({})
-    assert of_kind(bench.tick(50), StopHandler | Overdue) == []
+    assert of_kind(bench.tick(50), StopHandler | ReportOverdue) == []
 
 
 def test_who_stops_in_time_reports_by_himself():
@@ -116,23 +116,23 @@ def test_who_stops_in_time_reports_by_himself():
     bench.tick(TIMEOUT)
     bench.tick(TIMEOUT_GRACE - 1)
 
-    sent = only(bench.finished(job, outcome=timed_out(TIMEOUT)), Settle)
+    sent = only(bench.finished(job, outcome=timeout_outcome(TIMEOUT)), Settle)
 
-    assert [each.outcome for each in sent.reports] == [timed_out(TIMEOUT)]
-    assert of_kind(bench.tick(60), Overdue) == []
+    assert [each.outcome for each in sent.reports] == [timeout_outcome(TIMEOUT)]
+    assert of_kind(bench.tick(60), ReportOverdue) == []
 
 
 def test_who_does_not_stop_is_reported_once():
     bench = Bench(random=0.25)
     [job] = bench.running()
     bench.tick(2)
-    bench.feed(Began(bench.now, job.key, TIMEOUT))
+    bench.feed(TimeoutStarted(bench.now, job.key, TIMEOUT))
     bench.tick(TIMEOUT)
 
-    assert of_kind(bench.tick(TIMEOUT_GRACE - 0.001), Overdue) == []
+    assert of_kind(bench.tick(TIMEOUT_GRACE - 0.001), ReportOverdue) == []
     commands = bench.tick(0.001)
 
-    told, sent = only(commands, Overdue), only(commands, Settle)
+    told, sent = only(commands, ReportOverdue), only(commands, Settle)
     assert sent.reports == (told.report,)
     assert (told.report.job, told.report.jitter, told.report.started_after) == (job, 0.25, 2.0)
     assert isinstance(told.report.outcome, TimedOut)
@@ -142,16 +142,16 @@ def test_who_does_not_stop_is_reported_once():
     assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)], (
         "no lease covers it any more"
     )
-    assert of_kind(bench.tick(60), Overdue) == []
+    assert of_kind(bench.tick(60), ReportOverdue) == []
 
 
 def test_its_lease_is_kept_until_the_report_is_written():
     bench = Bench()
     [job] = overdue(bench)
-    assert bench.driver.beating() == [job.key]
+    assert bench.driver.attempts_to_renew() == [job.key]
 
     bench.settled()
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
 
 
 def test_its_slot_is_kept_until_it_ends():
@@ -191,7 +191,7 @@ def test_its_late_result_is_dropped_also_before_the_report_is_written():
 def test_a_locked_row_is_tried_again():
     bench = Bench()
     overdue(bench)
-    bench.settled(job_1=Verdict.LOCKED)
+    bench.settled(job_1=SettleVerdict.LOCKED)
 
     assert isinstance(bench.until(Settle, within=1).reports[0].outcome, TimedOut)
 
@@ -200,15 +200,15 @@ def test_a_completed_block_ends_the_time_out():
     """G7: the code behind it runs under no lease, and for as long as it likes."""
     bench = Bench()
     [job] = begun(bench)
-    bench.feed(Completed(bench.now, job.key))
+    bench.feed(AtomicCommitted(bench.now, job.key))
 
     bench.tick(TIMEOUT)
-    assert of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | Overdue) == []
+    assert of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | ReportOverdue) == []
 
 
 def late_success(bench, job):
     """An atomic block commits after all: its handler goes on, or has ended with it."""
-    yield lambda: bench.feed(Completed(bench.now, job.key))
+    yield lambda: bench.feed(AtomicCommitted(bench.now, job.key))
     settled = report(job).__class__(
         job=job, outcome=report(job).outcome, jitter=0.5, started_after=0.0, settled=True
     )
@@ -224,7 +224,7 @@ def test_a_success_that_came_first_withdraws_a_report_that_waits(kind):
 
     list(late_success(bench, job))[kind]()
 
-    assert job.key not in bench.driver.beating()
+    assert job.key not in bench.driver.attempts_to_renew()
     bench.tick(10)
     assert Settle not in bench.kinds()
 
@@ -235,9 +235,9 @@ def test_a_report_under_way_gets_its_verdict_from_the_fence(kind):
     [job] = overdue(bench)
 
     list(late_success(bench, job))[kind]()
-    bench.settled(job_1=Verdict.STALE)
+    bench.settled(job_1=SettleVerdict.STALE)
 
-    assert bench.driver.beating() == []
+    assert bench.driver.attempts_to_renew() == []
     bench.tick(10)
     assert Settle not in bench.kinds()
 
@@ -249,7 +249,7 @@ def test_a_lost_lease_does_not_end_the_time_out():
     bench.renewed({job: Renewal.LOST})
     bench.tick(TIMEOUT)
 
-    assert of_kind(bench.tick(TIMEOUT_GRACE), Stuck) == [Stuck(1)]
+    assert of_kind(bench.tick(TIMEOUT_GRACE), ReportStuck) == [ReportStuck(1)]
 
 
 # Too many of them.
@@ -272,7 +272,7 @@ def test_more_than_half_of_the_slots_end_the_worker():
 
     commands = bench.tick(TIMEOUT_GRACE)
 
-    assert of_kind(commands, Stuck) == [Stuck(3)]
+    assert of_kind(commands, ReportStuck) == [ReportStuck(3)]
     bench.settled()
     bench.woken("mail")
     bench.tick(24)
@@ -331,7 +331,7 @@ def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
     bench.stop()
 
     assert only(bench.tick(1.0), StopHandler).reason is StopReason.SHUTDOWN
-    assert of_kind(bench.tick(1.5), StopHandler | Overdue) == []
+    assert of_kind(bench.tick(1.5), StopHandler | ReportOverdue) == []
     assert only(bench.tick(STOP_GRACE), Exit)
 
 
@@ -367,7 +367,7 @@ def test_a_report_that_could_not_be_written_and_need_not_be_stops_no_claim(how):
     [job] = overdue(bench)
     bench.failed(Settle)
     if how == "completed":
-        bench.feed(Completed(bench.now, job.key))
+        bench.feed(AtomicCommitted(bench.now, job.key))
     else:
         bench.feed(Finished(bench.now, [report(job)._replace(settled=True)]))
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.user_input import cleaned, ids_in, read_name
+from django_backwave.core.user_input import clean_input, find_job_ids, read_name
 
 KNOWN = {"mail", "parcels", "shop.jobs.pack_parcel", " old "}
 seeded = settings(derandomize=True, deadline=None)
@@ -29,7 +29,7 @@ def test_a_name_is_cleaned_and_compared(typed, read):
 @seeded
 @given(st.text())
 def test_quotes_and_a_second_cleaning_change_nothing(text):
-    assert cleaned(f' "{text}"\n') == cleaned(cleaned(text)) == cleaned(text)
+    assert clean_input(f' "{text}"\n') == clean_input(clean_input(text)) == clean_input(text)
 
 
 @seeded
@@ -41,4 +41,4 @@ def test_quotes_and_a_second_cleaning_change_nothing(text):
     st.sampled_from([str, str.upper, lambda text: text.replace("-", "")]),
 )
 def test_exactly_the_pasted_ids_are_found(full, short, form, separator, spell):
-    assert ids_in(spell(separator.join(form.format(each) for each in [*full, *short]))) == (full, short)
+    assert find_job_ids(spell(separator.join(form.format(each) for each in [*full, *short]))) == (full, short)

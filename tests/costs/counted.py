@@ -81,7 +81,7 @@ def count_between_start_and_end(event, **_):
         Path(os.environ["CALLS_FILE"]).write_text(json.dumps({"all": stop(), "own": own_work()}))
 
 
-def round_after_the_handlers(poller, one_round=Poller._round):
+def round_after_the_handlers(poller, one_round=Poller._run_round):
     slots = poller._attempts.slots
     while slots._free < slots._count:
         time.sleep(0.001)
@@ -89,11 +89,11 @@ def round_after_the_handlers(poller, one_round=Poller._round):
 
 
 # The size of a batch would depend on the machine's speed. Now each is full, and ends before the next.
-Poller._round = round_after_the_handlers
-prefetch.WITHIN = driver.HAND_BACK_AFTER = NEVER
+Poller._run_round = round_after_the_handlers
+prefetch.START_WITHIN_SECONDS = driver.HAND_BACK_SECONDS = NEVER
 
 # So would the share of all that happens by the clock.
-worker.WATCH_EVERY = driver.BEAT_EVERY = NEVER
-maintenance_timer.CHORES.update(
-    {chore: pace._replace(every=NEVER) for chore, pace in maintenance_timer.CHORES.items()}
+worker.WATCH_INTERVAL_SECONDS = driver.MAX_HEARTBEAT_SECONDS = NEVER
+maintenance_timer.MAINTENANCE_TASKS.update(
+    {chore: pace._replace(every=NEVER) for chore, pace in maintenance_timer.MAINTENANCE_TASKS.items()}
 )

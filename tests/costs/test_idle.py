@@ -59,8 +59,8 @@ class Idling:
     def take_over(self, worker):
         self._heartbeat, self._poller = worker._heartbeat, worker._poller
         self._timer, self._queue = worker._runtime.heartbeat_timer, worker._runtime.poller_queue
-        self._timer.alarm = self
-        self._events, self._queue.events = self._queue.events, self.events
+        self._timer.wake_event = self
+        self._events, self._queue.take_events = self._queue.take_events, self.take_events
         self._poller._lanes._monotonic = clock.monotonic  # a default argument has kept the real one
 
     def run(self, minutes):
@@ -73,9 +73,9 @@ class Idling:
         """The poller works while the heartbeat waits."""
         self._beat_at = self.now + timeout
         while self.now < self._beat_at:
-            self._poller._round()
+            self._poller._run_round()
 
-    def events(self, timeout):
+    def take_events(self, timeout):
         if self._queue._events.empty():
             self.now = min(self.now + max(timeout, 1e-6), self._beat_at)
         return self._events(0.0)
@@ -111,7 +111,7 @@ def test_an_idle_minute_takes_no_more_statements_than_it_did(monkeypatch, tasks)
     monkeypatch.setattr(clock, "monotonic", lambda: idling.now)
     monkeypatch.setattr(clock, "random", lambda: 0.5)  # each wait has its mean length
     monkeypatch.setattr(registry, "tasks", lambda: tasks)  # not those of all other tests
-    monkeypatch.setattr(registry, "keeps", dict)
+    monkeypatch.setattr(registry, "keep_seconds_by_name", dict)
     connection.close()  # an old one would be replaced meanwhile
     with idle_worker() as worker:
         idling.take_over(worker)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from django_backwave.core.states import MOVES, JobState
+from django_backwave.core.states import TRANSITIONS, JobState
 from tests.docs.blocks import DOCS, blocks
 
 PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
@@ -34,7 +34,7 @@ def moves_in(diagram: str) -> set[tuple[str, str]]:
 
 
 def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
-    legal = {(one.name, other.name) for one, others in MOVES.items() for other in others}
+    legal = {(one.name, other.name) for one, others in TRANSITIONS.items() for other in others}
 
     assert moves_in(diagram_of("guarantees")) == legal
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 from django_backwave.base.why_messages import WORDINGS
-from django_backwave.monitoring.doctor_checks import Limits
-from django_backwave.monitoring.doctor_checks.run_checks import groups
+from django_backwave.monitoring.doctor_checks import CheckLimits
+from django_backwave.monitoring.doctor_checks.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
-from django_backwave.operations.limit_names import IMPOSSIBLE
+from django_backwave.operations.limit_names import IMPOSSIBLE_TENANT
 from tests.docs.blocks import DOCS, ROOT
 
 PAGE = (DOCS / "problems.md").read_text()
@@ -59,7 +59,11 @@ def test_every_system_check_has_its_entry() -> None:
 
 
 def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
-    checks = {check for group in groups(None, [], Limits(), "default", None) for check in group.checks}
+    checks = {
+        check
+        for group in all_check_groups(None, [], CheckLimits(), "default", None)
+        for check in group.checks
+    }
     checks |= in_code(r'Group\(\("([a-z-]+)",\)', "monitoring/doctor.py")
     checks |= in_code(r'_result\("([a-z-]+)"', "monitoring/bridge_checks.py")
     of_rules = {check for names, _ in rules().values() for check in names}
@@ -68,7 +72,9 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
 
 
 def test_every_log_line_has_its_entry() -> None:
-    actions = in_code(r'"action=(\w+)') | in_code(r'Doubt\(\s*"(\w+)"', "operations/*.py") | {IMPOSSIBLE}
+    actions = (
+        in_code(r'"action=(\w+)') | in_code(r'Doubt\(\s*"(\w+)"', "operations/*.py") | {IMPOSSIBLE_TENANT}
+    )
 
     assert entries("Log lines") == sorted(f"action={action}" for action in actions)
 

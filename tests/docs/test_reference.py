@@ -11,7 +11,7 @@ from django.dispatch import Signal
 
 import django_backwave
 from django_backwave import JobContext, JobResult, conf, exceptions, models, signals
-from django_backwave.client.options import PER_ENQUEUE, JobOptions
+from django_backwave.client.options import PER_ENQUEUE_OPTIONS, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
 from tests.docs.blocks import DOCS, ROOT
@@ -63,7 +63,7 @@ def test_every_option_of_a_job_is_described() -> None:
     described = section("api", "job")
 
     assert sorted(rows(described)) == sorted(JobOptions.__annotations__)
-    assert [option for option in PER_ENQUEUE if f"`{option}`" not in described] == []
+    assert [option for option in PER_ENQUEUE_OPTIONS if f"`{option}`" not in described] == []
 
 
 @pytest.mark.parametrize("kind", [JobContext, JobResult])

@@ -13,14 +13,10 @@ from django.db import transaction
 
 import django_backwave
 from django_backwave import operations, testing
+from django_backwave.store.running import heartbeat
 from django_backwave.testing import loop, run_jobs
 from tests.kept import handlers
 from tests.kept.handlers import refuse, step
-
-try:
-    from django_backwave.store.running import heartbeat
-except ImportError:  # before 0.6
-    from django_backwave.store import heartbeat  # no such name
 
 WORKER = "shop-1:7:a"
 HOUR = timedelta(hours=1)
@@ -59,7 +55,7 @@ def declare():
     from django_backwave.features.schedules import declared as declarations
 
     origin = declarations.Origin(__name__, object(), at_startup=True)
-    with mock.patch.object(declarations, "_origin", return_value=origin):
+    with mock.patch.object(declarations, "_find_origin", return_value=origin):
         django_backwave.schedule(step, "0 * * * *", name="kept-hourly", args=["hourly"])
 
 
@@ -115,10 +111,7 @@ def _newer_steps():
 
 def _a_deletion_and_a_replacement():
     """Leave only the traces of a job with `keep`, and a replacement that waits for the sweep."""
-    try:
-        from django_backwave.store.maintenance import keep_option
-    except ImportError:  # before 0.6
-        from django_backwave.store import keep as keep_option  # no such name
+    from django_backwave.store.maintenance import keep_option
 
     keep_option.prune({handlers.reset.job_name: 0}, keep_done=None, using="default")
     handlers.index.enqueue("outdated", 1, works=False)
@@ -171,26 +164,26 @@ def _messages():
         publish("shop", "stock.changed", {"number": number}, sequence="article:7")
     with transaction.atomic():
         django_backwave.first_time("bank", "payment-7")
-    if hasattr(heartbeat, "announce_consumer"):  # since 0.3
-        heartbeat.announce_consumer("shop-1:8:c", queues=["bank"], busy_for=1, unacked=0, using="default")
+    if hasattr(heartbeat, "register_consumer"):  # since 0.3
+        heartbeat.register_consumer("shop-1:8:c", queues=["bank"], busy_for=1, unacked=0, using="default")
 
 
 def _tally(clock):
-    from django_backwave.core.tally import Kind, minute_of
+    from django_backwave.core.tally import TallyKey, minute_of
     from django_backwave.store import tally
 
     for ago, outcome, error in ((1, "succeeded", ""), (0, "failed", "OSError")):
-        kind = Kind(minute_of(clock.now) - ago, step.job_name, "default", outcome, error, 5)
-        tally.add({kind: [3, 0.06, 1.5]}, using="default")
+        kind = TallyKey(minute_of(clock.now) - ago, step.job_name, "default", outcome, error, 5)
+        tally.add_counts({kind: [3, 0.06, 1.5]}, using="default")
     tally.roll_up(using="default")
 
 
 def _a_worker_dies(clock, declared):
     """Leave a job running and a worker's row, as a worker does that is killed."""
     step.using(queue_name="mail").enqueue("running")
-    with mock.patch.object(loop._Worker, "attempt", side_effect=SystemExit), suppress(SystemExit):
+    with mock.patch.object(loop._InlineWorker, "attempt", side_effect=SystemExit), suppress(SystemExit):
         run_jobs(queue="mail")
-    heartbeat.announce(
+    heartbeat.register_worker(
         name=WORKER,
         host="shop-1",
         pid=7,

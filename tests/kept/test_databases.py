@@ -12,9 +12,9 @@ from django.db import connection, transaction
 from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.core.actions import RequeueResult
 from django_backwave.models import Job, Mark, Outgoing
-from django_backwave.models.readable import is_sound
-from django_backwave.monitoring.doctor import examine
-from django_backwave.monitoring.doctor_checks import Limits, Severity
+from django_backwave.models.readable import has_valid_types
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story
@@ -112,7 +112,7 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
 
 
 def read_whole(release):
-    read = [row for model in rows.MODELS for row in model.objects.all() if is_sound(row)]
+    read = [row for model in rows.MODELS for row in model.objects.all() if has_valid_types(row)]
     assert Counter(row._meta.db_table for row in read) == Counter(table for table, _ in kept(release))
     for job in Job.objects.all():
         assert why(job.pk).state is job.job_state
@@ -120,7 +120,7 @@ def read_whole(release):
 
 
 def errors():
-    found = examine(known=[], limits=Limits(), using="default")
+    found = run_all_checks(known=[], limits=CheckLimits(), using="default")
     return [each.text for each in found if each.severity is Severity.ERROR]
 
 

@@ -14,7 +14,7 @@ from django.core.management import CommandError, call_command
 from django_backwave import job
 from django_backwave.client import registry
 from django_backwave.management import manifest
-from django_backwave.management.manifest import Entry, breaches
+from django_backwave.management.manifest import ManifestEntry, find_breaking_changes
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
 
@@ -65,7 +65,7 @@ def refused(*arguments: str) -> tuple[list[str], str]:
     return lines.getvalue().splitlines(), str(caught.value)
 
 
-def entry(**changes) -> Entry:
+def entry(**changes) -> ManifestEntry:
     values = {
         "aliases": (),
         "accepts": (),
@@ -74,7 +74,7 @@ def entry(**changes) -> Entry:
         "schema": None,
         "signature": "(order_id)",
     }
-    return Entry(**values | changes)
+    return ManifestEntry(**values | changes)
 
 
 class TestWithoutOptions:
@@ -112,7 +112,7 @@ class TestWithoutOptions:
         )
 
     def test_it_reads_back(self):
-        assert manifest.loads(command()) == manifest.of_code()
+        assert manifest.loads(command()) == manifest.build_manifest()
 
     def test_a_module_that_fails_is_told(self, monkeypatch):
         def discover():
@@ -250,7 +250,7 @@ class TestBreaches:
         ],
     )
     def test_what_stored_jobs_survive(self, after):
-        assert breaches({"a": entry()}, after) == []
+        assert find_breaking_changes({"a": entry()}, after) == []
 
     @pytest.mark.parametrize(
         ("before", "after", "line"),
@@ -307,14 +307,16 @@ class TestBreaches:
         ],
     )
     def test_what_they_do_not(self, before, after, line):
-        told = breaches({"a": entry(**before)}, {} if after is None else {"a": entry(**before | after)})
+        told = find_breaking_changes(
+            {"a": entry(**before)}, {} if after is None else {"a": entry(**before | after)}
+        )
 
         assert told == [line]
 
     def test_a_new_queue_is_a_new_place_for_keys(self):
         before, after = entry(key="{order_id}"), entry(key="{order_id}", queue="post")
 
-        assert [line.partition(".")[0] for line in breaches({"a": before}, {"a": after})] == [
+        assert [line.partition(".")[0] for line in find_breaking_changes({"a": before}, {"a": after})] == [
             "a: the queue changes from 'mail' to 'post'",
             "a: the key changes from '{order_id}' in queue 'mail' to '{order_id}' in queue 'post'",
         ]
@@ -324,21 +326,21 @@ class TestBreaches:
         before = entry(schema="a/1")
         after = entry(schema="a/2", signature="(other)")
 
-        [line] = breaches({"a": before}, {"a": after})
+        [line] = find_breaking_changes({"a": before}, {"a": after})
 
         assert "schema 'a/1'" in line
 
     def test_each_of_its_names_must_lead_somewhere(self):
         before = entry(aliases=("b", "c"))
 
-        lines = breaches({"a": before}, {"new": entry(aliases=("a", "c"))})
+        lines = find_breaking_changes({"a": before}, {"new": entry(aliases=("a", "c"))})
 
         assert [line.partition(":")[0] for line in lines] == ["b"]
 
     def test_names_that_lead_apart_are_compared_apart(self):
         before = entry(aliases=("b",))
 
-        [line] = breaches({"a": before}, {"a": entry(), "b": entry(signature="()")})
+        [line] = find_breaking_changes({"a": before}, {"a": entry(), "b": entry(signature="()")})
 
         assert line.startswith("b: not every call stored for (order_id) fits ()")
 

@@ -10,7 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave.core.states import JobState
-from django_backwave.management.arguments import days
+from django_backwave.management.arguments import parse_days
 from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import retention
 from tests.factories import ready
@@ -87,5 +87,5 @@ def test_a_point_that_may_separate_thousands_is_a_decimal_point_with_a_warning(o
         "Warning: '1.125' is read with a decimal point, as 1.125 days. "
         "Write 1125 if the point separates thousands, or else 1.1250.\n"
     )
-    assert [days(text) for text in ("1000", "1.1250", "0.125", "1.5")] == [1000, 1.125, 0.125, 1.5]
+    assert [parse_days(text) for text in ("1000", "1.1250", "0.125", "1.5")] == [1000, 1.125, 0.125, 1.5]
     assert capsys.readouterr().err == ""

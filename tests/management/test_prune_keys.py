@@ -73,7 +73,7 @@ def test_a_dry_run_counts_keys_of_which_no_job_is_left():
 
 
 def test_slice_by_slice(monkeypatch):
-    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     run_and_grow_old(*["forever"] * 5)
 
     assert prune("--keys-idle-for", "1") == "Deleted 5 jobs. Forgot 5 keys."

@@ -56,7 +56,9 @@ def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warning
     for queue in ("mail", "default", "eu,us"):
         ready(queue=queue)
 
-    assert arguments.looked_up(arguments.queues(typed, "--queue"), "default") == meant
+    assert (
+        arguments.resolve_queue_names(arguments.validate_queue_option(typed, "--queue"), "default") == meant
+    )
     assert [line.split()[0].removeprefix("action=") for line in caplog.messages] == warnings
 
 
@@ -106,7 +108,7 @@ def test_prune_keeps_to_its_queues():
 
 
 def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
-    monkeypatch.setattr(backwave_status, "MOST", 3)
+    monkeypatch.setattr(backwave_status, "MAX_COUNT", 3)
     for queue in ["billing", *["mail"] * 6]:
         ready(queue=queue, now=LONG_AGO)
         ready(queue=queue, state=JobState.DEAD_LETTERED, finished_at=LONG_AGO)

@@ -9,8 +9,8 @@ from django.template import Context, Engine
 from django.template.loaders import cached
 
 from django_backwave.management import project_files
-from django_backwave.management.project_files import modules_in, own_folders
-from django_backwave.management.reloader import cache_no_templates
+from django_backwave.management.project_files import modules_in, project_folders
+from django_backwave.management.reloader import disable_template_cache
 
 
 def make(folder, *names):
@@ -43,7 +43,7 @@ def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
     ids=lambda names: names[0],
 )
 def test_other_folders_inside_an_app_are_not_searched(tmp_path, settings, monkeypatch, names):
-    monkeypatch.setattr(project_files, "MOST_ENTRIES", 3)
+    monkeypatch.setattr(project_files, "MAX_FOLDER_ENTRIES", 3)
     settings.MEDIA_ROOT = tmp_path / "shop" / "uploads"
     code = make(tmp_path / "shop", "__init__.py", "a.py", "b.py", "c.py")
     make(tmp_path / "shop", *names)
@@ -55,14 +55,14 @@ def test_installed_code_is_not_searched(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [str(tmp_path), "/another/repository"])
     imported = [Path(pytest.__file__), Path(json.__file__), tmp_path / "shop" / "jobs.py", Path("<string>")]
 
-    assert own_folders(imported) == {tmp_path, tmp_path / "shop"}
+    assert project_folders(imported) == {tmp_path, tmp_path / "shop"}
 
 
 def test_a_template_is_read_anew(tmp_path, monkeypatch):
     monkeypatch.setattr(cached.Loader, "get_template", cached.Loader.get_template)  # to be put back
     engine = Engine(dirs=[tmp_path])
     (tmp_path / "mail.txt").write_text("{% extends 'base.txt' %}")
-    cache_no_templates()
+    disable_template_cache()
 
     for text in ("old", "new"):
         (tmp_path / "base.txt").write_text(text)

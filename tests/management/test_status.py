@@ -15,7 +15,7 @@ from django.core.management import CommandError, call_command
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.running.heartbeat import announce
+from django_backwave.store.running.heartbeat import register_worker
 from tests.factories import claimed, ready
 from tests.processes import run_command
 
@@ -44,7 +44,7 @@ def live_worker(**changes: Any) -> None:
         "version": "0.1.0",
         "using": "default",
     }
-    announce(**{**values, **changes})
+    register_worker(**{**values, **changes})
 
 
 def ended(state: JobState, **options: Any) -> Job:

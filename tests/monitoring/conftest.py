@@ -11,5 +11,5 @@ from tests.store.conftest import no_vacuum  # noqa: F401
 @pytest.fixture(autouse=True)
 def fresh(settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
-    monitoring._collector.cache_clear()
+    monitoring._get_collector.cache_clear()
     forget()

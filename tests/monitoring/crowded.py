@@ -2,17 +2,17 @@
 
 import time
 
-from django_backwave.core.tally import Kind
+from django_backwave.core.tally import TallyKey
 from django_backwave.worker.tally_writer import TallyWriter
 
 MINUTE = int(time.time() // 3600 * 60) - 1
-KINDS = [Kind(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
+KINDS = [TallyKey(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
 
 
-def full_round(self, usual=TallyWriter._round):
+def full_round(self, usual=TallyWriter._write_if_needed):
     if len(self._sums) < len(KINDS):
-        self.keep((kind, (1, 0.005, 0.0)) for kind in KINDS)
+        self.add_counts((kind, (1, 0.005, 0.0)) for kind in KINDS)
     return usual(self)
 
 
-TallyWriter._round = full_round
+TallyWriter._write_if_needed = full_round

@@ -2,5 +2,5 @@
 
 from django_backwave.worker import tally_writer
 
-tally_writer.WRITE_EVERY = 0.2
-tally_writer.AT_THE_END = 60.0
+tally_writer.WRITE_INTERVAL_SECONDS = 0.2
+tally_writer.SHUTDOWN_WAIT_SECONDS = 60.0

@@ -10,7 +10,7 @@ from django.test import Client
 from prometheus_client.parser import text_string_to_metric_families
 
 from django_backwave.core.outcome import ErrorInfo, Failed
-from django_backwave.core.tally import Kind, Span, minute_of
+from django_backwave.core.tally import Span, TallyKey, minute_of
 from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
@@ -23,13 +23,13 @@ PAGE = "/admin/django_backwave/"
 
 
 def forget():
-    health.facts.found.clear()
-    health.dead_jobs.found.clear()
+    health.concern_cache.found.clear()
+    health.dead_count_cache.found.clear()
 
 
 def counted(count, error="", *, ago=0, name=NAME, queue="default", bucket=5, seconds=0.02, now=NOW):
-    kind = Kind(minute_of(now) - ago, name, queue, "failed" if error else "succeeded", error, bucket)
-    tally.add({kind: [count, count * seconds, count * 0.5]}, using="default")
+    kind = TallyKey(minute_of(now) - ago, name, queue, "failed" if error else "succeeded", error, bucket)
+    tally.add_counts({kind: [count, count * seconds, count * 0.5]}, using="default")
 
 
 def sums(span=Span.EVER):

@@ -17,7 +17,7 @@ import django_backwave
 from django_backwave import schedules
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks import Severity, server
-from django_backwave.store.database.errors import in_doubt
+from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
@@ -94,8 +94,8 @@ def test_the_doctor_can_make_all_checks_but_those_of_the_server(result):
 
 
 def test_a_time_out_of_the_same_check_is_still_a_warning(result, monkeypatch):
-    monkeypatch.setattr(server, "_TRANSACTIONS", "SELECT pg_sleep(600)")
-    monkeypatch.setattr(server, "_INNODB_TRANSACTIONS", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
+    monkeypatch.setattr(server, "_POSTGRES_TRANSACTIONS_SQL", "SELECT pg_sleep(600)")
+    monkeypatch.setattr(server, "_INNODB_TRANSACTIONS_SQL", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
 
     out, code = doctor("--timeout=1")
 
@@ -147,9 +147,9 @@ def test_all_pages_answer(result, caplog):
 
 def test_a_migration_says_which_privilege_would_describe_its_blocker(result, administrator):
     with locked(administrator):
-        session = blockers.blocker(Job._meta.db_table, index=False, using="default")
+        session = blockers.find_blocker(Job._meta.db_table, index=False, using="default")
 
-    assert PRIVILEGE[connection.vendor] in blockers.remedy(session, "default")
+    assert PRIVILEGE[connection.vendor] in blockers.describe_remedy(session, "default")
 
 
 @pytest.mark.only_on("mysql")
@@ -158,4 +158,4 @@ def test_an_error_is_judged_by_its_number_also_if_the_driver_gives_a_state():
     with pytest.raises(OperationalError) as raised, connection.cursor() as cursor:
         cursor.execute("SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1927")  # "Connection was killed"
 
-    assert in_doubt(raised.value)
+    assert may_have_been_applied(raised.value)

@@ -9,7 +9,7 @@ from django.test import Client
 from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.monitoring.reads import limits
 from tests.factories import after
@@ -43,7 +43,9 @@ def said(client):
     code, status = run("status", "--json", "--max-due-age", "300")[:2]
     health = Client().get("/backwave/health?max_due_age=300", headers=BEARER)
     doctor = [
-        each.check for each in examine(known=NAMES, using="default") if each.severity is Severity.WARNING
+        each.check
+        for each in run_all_checks(known=NAMES, using="default")
+        if each.severity is Severity.WARNING
     ]
     assert (health.status_code == 503) == bool(code) == bool(json.loads(status)["problems"])
     assert all(problem in health.text for problem in json.loads(status)["problems"])

@@ -11,9 +11,9 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.core.work import AttemptKey
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job, Mark, Worker
-from django_backwave.models.worker import Unleased
+from django_backwave.models.worker import UnleasedHandler
 from django_backwave.monitoring import needs_attention, rules
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.database import clock as database_clock
 from tests.factories import FAILED, WORKER, claim
 from tests.features.schedules.support import HOUR, keeper, look, ticking
@@ -57,8 +57,8 @@ def announce(worker=WORKER, **options):
 
 
 def concerns():
-    figures = Figures("default")
-    return figures.read(lambda: list(needs_attention.concerns(figures)))
+    figures = Metrics("default")
+    return figures.read(lambda: list(needs_attention.overview_concerns(figures)))
 
 
 def alarms(waiting):
@@ -171,7 +171,7 @@ def test_an_unreadable_step_hides_no_other(clock, behind_limit):
 
 
 def key_waits():
-    return [each.value for each in rules.found(Figures("default"), ["behind-key"])]
+    return [each.value for each in rules.find_concerns(Metrics("default"), ["behind-key"])]
 
 
 def test_a_replacement_behind_a_job_that_moves_has_only_max_due_age(clock):
@@ -289,7 +289,7 @@ def test_a_low_queue_keeps_its_max_due_age(low, settings):
     [
         {"queues": ["high", "low"]},
         {"queues": ["low", "high"], "strict": True},
-        STRICT | {"concurrency": 1, "unleased": [Unleased(str(UUID(int=1)), "step", 20)]},
+        STRICT | {"concurrency": 1, "unleased": [UnleasedHandler(str(UUID(int=1)), "step", 20)]},
     ],
     ids=["not strict", "low comes first", "its slot is kept"],
 )

@@ -14,7 +14,7 @@ from django_backwave.admin.overview import query_options
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally, Worker
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.needs_attention import without_echoes
+from django_backwave.monitoring.needs_attention import root_causes_only
 from django_backwave.monitoring.reads import metrics
 from django_backwave.store import tally
 from tests.admin.conftest import staff, url
@@ -149,7 +149,7 @@ def test_a_large_number_is_red_when_it_needs_attention(superuser, case, red):
 
 def test_a_concern_without_a_list_to_lead_to_has_its_remedy(superuser, monkeypatch):
     found = [Concern("Stuck.", "Restart it.", word="blocked")]
-    monkeypatch.setattr("django_backwave.admin.overview.page.concerns", lambda _: found)
+    monkeypatch.setattr("django_backwave.admin.overview.page.overview_concerns", lambda _: found)
 
     assert "Stuck. Restart it." in superuser.get(PAGE).text
 
@@ -191,7 +191,7 @@ def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
     assert "Jobs per hour" in html
     assert shown(follow(html, "Show fewer")) == (5, 12)
 
-    monkeypatch.setattr(query_options, "MOST_OPENED", 11)
+    monkeypatch.setattr(query_options, "MAX_EXPANDED_ROWS", 11)
     assert section(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
 
 
@@ -205,9 +205,9 @@ def test_a_job_and_its_error_have_one_row(superuser):
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
-    monkeypatch.setattr(metrics, "MOST_READ", 2)
-    monkeypatch.setattr(metrics, "MOST", 2)
-    monkeypatch.setattr(metrics, "Bounds", partial(metrics.Bounds, names=2))
+    monkeypatch.setattr(metrics, "MAX_ROWS_READ", 2)
+    monkeypatch.setattr(metrics, "MAX_COUNT", 2)
+    monkeypatch.setattr(metrics, "ReadBounds", partial(metrics.ReadBounds, names=2))
     for _ in range(3):
         dead(queue="dead"), ready(now=after(-99))
     ready(queue="later", name="x")
@@ -365,9 +365,9 @@ def test_a_locked_table_ends_the_reads_and_not_the_page(superuser, monkeypatch, 
 def test_queues_behind_the_same_slots_are_one_line_unless_one_has_thresholds_of_its_own(settings):
     late = [Concern(f"{queue} is late.", "", queue=queue, rule="late", blocker="job") for queue in "abc"]
 
-    assert [each.text for each in without_echoes(late)] == [
+    assert [each.text for each in root_causes_only(late)] == [
         "a is late. These queues wait for the same slots: b, c."
     ]
     settings.BACKWAVE = {"THRESHOLDS": {"queues": {"c": {"max_standstill": "30"}}}}
-    assert [each.queue for each in without_echoes(late)] == ["a", "c"]
+    assert [each.queue for each in root_causes_only(late)] == ["a", "c"]
     assert conf.threshold("max_standstill", "c") == 30

@@ -12,7 +12,7 @@ from django_backwave.admin import JobAdmin, queues
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.reads.metrics import Metrics
 from tests.admin.conftest import staff, url
 from tests.factories import NOW, after, claimed, ready, report, send
 from tests.monitoring import handlers
@@ -99,7 +99,7 @@ def test_numbers_are_no_links_for_those_who_may_not_see_jobs():
 
 
 def test_a_paused_queue_keeps_its_button_among_many(superuser, monkeypatch):
-    monkeypatch.setattr(queues, "MOST_QUEUES", 1)
+    monkeypatch.setattr(queues, "MAX_QUEUES", 1)
     for queue in "abc":
         dead(queue=queue)
     operations.pause(queue="z")
@@ -128,7 +128,7 @@ def break_the_count(monkeypatch):
     def backlogs(*_):
         raise OperationalError("disk I/O error")
 
-    monkeypatch.setattr(Figures, "backlogs", backlogs)
+    monkeypatch.setattr(Metrics, "backlogs", backlogs)
 
 
 @pytest.mark.parametrize("cause", [limit_the_jobs, break_the_count])

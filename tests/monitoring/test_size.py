@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from django.db import connection
 
-from django_backwave.core.tally import KEPT, Kind, Span, minute_of, summed
+from django_backwave.core.tally import RETENTION_MINUTES, Span, TallyKey, minute_of, sum_by_key
 from django_backwave.models import Job
 from django_backwave.store import tally
 from tests.monitoring.support import PAGE
@@ -43,16 +43,16 @@ def fill(rows):
     queue = " ".join(f"WHEN {number} THEN 'queue{number}'" for number in range(5))
     now = minute_of(datetime.now(UTC))
     kinds = [
-        Kind(0, f"job{n}", f"queue{n % 5}", *end)
+        TallyKey(0, f"job{n}", f"queue{n % 5}", *end)
         for n in range(40)
         for end in (*(("succeeded", "", bucket) for bucket in (4, 5, 6)), ("failed", "Timeout", 9))
     ]
-    for span, kept in (KEPT | {Span.EVER: 1}).items():
+    for span, kept in (RETENTION_MINUTES | {Span.EVER: 1}).items():
         agos = range(0, kept if FULL else min(kept, 60), span or 1)
         rows_of_span = (
-            (kind._replace(minute=now - ago).within(span), (9, 1, 1)) for ago in agos for kind in kinds
+            (kind._replace(minute=now - ago).rolled_up_to(span), (9, 1, 1)) for ago in agos for kind in kinds
         )
-        tally._add(span, summed(rows_of_span), "default")
+        tally._insert_or_increment(span, sum_by_key(rows_of_span), "default")
     with connection.cursor() as cursor:
         cursor.execute(f"""
             INSERT INTO {Job._meta.db_table} (id, name, queue, priority, payload, enqueued_at, due_at,

@@ -8,11 +8,11 @@ from django.db import OperationalError, connection, transaction
 from django_backwave import operations
 from django_backwave.client.notes import Notes
 from django_backwave.core import tally as core
-from django_backwave.core.outcome import Released, Snoozed, Unroutable, timed_out
-from django_backwave.core.tally import OTHER, Kind, Span, minute_of
+from django_backwave.core.outcome import Released, Snoozed, Unroutable, timeout_outcome
+from django_backwave.core.tally import OTHER, Span, TallyKey, minute_of
 from django_backwave.models import Tally
 from django_backwave.store import tally
-from django_backwave.store.reads.tally import course
+from django_backwave.store.reads.tally import failure_history
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
@@ -24,7 +24,7 @@ from tests.monitoring.why.support import NAME
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 DONE, MINUTE = ("succeeded", ""), minute_of(NOW)
-ONE = Kind(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
+ONE = TallyKey(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_failures_began_after_an_hour_without_one(agos, began):
     for ago in agos:
         counted(1, "Timeout", ago=ago)
     tally.roll_up(using="default")
-    hours, minute = course((NAME, "Timeout"), MINUTE, using="default")
+    hours, minute = failure_history((NAME, "Timeout"), MINUTE, using="default")
     assert (sum(hours), MINUTE - minute) == (len(agos), began)
 
 
@@ -77,7 +77,7 @@ def test_failures_began_after_an_hour_without_one(agos, began):
         (SUCCEEDED, 1, {"worker": "another"}, None),
         (FAILED, 1, {}, ("failed", "ValueError")),
         (FAILED, 1, {"name": "cancel"}, ("cancelled", "")),
-        (timed_out(1), 1, {}, ("timed_out", "TimedOut")),
+        (timeout_outcome(1), 1, {}, ("timed_out", "TimedOut")),
         (Snoozed(5), 1, {}, ("snoozed", "")),
         (Released(), 1, {}, ("released", "")),
         (Released(), None, {}, None),
@@ -101,7 +101,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         ended_at=1.1,
         claimed_at=worker_clock.monotonic(),
     )
-    keeper.settled([(execution, *send(ended))], grace=GRACE)
+    keeper.count_settled([(execution, *send(ended))], grace=GRACE)
     keeper.write()
     rows = Tally.objects.filter(span=Span.FRESH).values_list("outcome", "error", "minute", "bucket", "waited")
     assert list(rows) == ([(*expected, MINUTE, 7, 3)] if expected else [])
@@ -112,7 +112,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
 @pytest.mark.parametrize("span", [Span.LOCK, Span.FRESH])
 def test_numbers_are_kept_while_a_row_is_locked(keeper, span):
     counted(1)
-    keeper.keep([ONE])
+    keeper.add_counts([ONE])
     with second_connection() as other, transaction.atomic(using=other):
         Tally.objects.using(other).select_for_update().get(pk=Tally.objects.get(span=span).pk)
         assert keeper.write() is (span is Span.LOCK)
@@ -128,7 +128,7 @@ def test_a_write_whose_answer_was_lost_is_not_repeated(keeper, monkeypatch):
         raise OperationalError("the connection is gone")
 
     counted(1)
-    keeper.keep([ONE])
+    keeper.add_counts([ONE])
     with monkeypatch.context() as patch:
         patch.setattr(connection, "commit", lose)
         keeper.write()
@@ -149,7 +149,7 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
         ends.append(
             (Mock(job=job, report=report(job), overdue=None, notes=Notes(), **times), *send(report(job)))
         )
-    keeper.settled(ends, grace=GRACE)
+    keeper.count_settled(ends, grace=GRACE)
     keeper.write()
     rows = Tally.objects.filter(span=Span.FRESH, bucket=0).values_list(
         "name", "queue", "count", "seconds", "waited"

@@ -6,7 +6,7 @@ from django.test import Client
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import unroutable
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.reads.metrics import Metrics
 from tests.factories import after, ready
 from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines
@@ -28,11 +28,11 @@ def job(due_in, since=None, **columns):
 
 
 def found():
-    return [each[:4] for each in Figures("default").handed_back]
+    return [each[:4] for each in Metrics("default").handed_back]
 
 
 def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
-    monkeypatch.setattr(unroutable, "RANGES_OF_A_STATEMENT", 3)
+    monkeypatch.setattr(unroutable, "MAX_RANGES_PER_STATEMENT", 3)
     job(5, 100), job(6, 200, priority=7), job(7), job(86400, 900), job(86400, 900, state=WAITING, lane="a/")
     oldest, named, queued = job(60, 400), job(-5, 300, name="other"), job(5, 10, queue="mail")
 
@@ -46,8 +46,8 @@ def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
 @pytest.mark.parametrize("where", [{}, {"state": WAITING, "lane": "a/"}], ids=["ready", "in a lane"])
 @pytest.mark.parametrize("due_in", [-1, 30])
 def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
-    monkeypatch.setattr(unroutable, "ROWS_OF_A_RANGE", 2)
-    monkeypatch.setattr(unroutable, "PAGE", 2)
+    monkeypatch.setattr(unroutable, "MAX_ROWS_PER_RANGE", 2)
+    monkeypatch.setattr(unroutable, "PAGE_SIZE", 2)
     for other in (-50, 50, 9999) * 3:
         job(other, **where)
     pk = job(due_in, 100, **where)
@@ -73,8 +73,8 @@ def test_a_job_that_waits_for_its_limit_is_no_longer_unroutable(where, due_in, c
 def test_many_queues_take_one_statement(django_assert_num_queries):
     for number in range(30):
         job(5, 100, queue=f"queue{number}")
-    figures = Figures("default")
-    assert (len(figures.heads), figures.limited_queues) == (30, set())
+    figures = Metrics("default")
+    assert (len(figures.queue_heads), figures.limited_queues) == (30, set())
 
     with django_assert_num_queries(1):
         assert len(figures.handed_back) == 30

@@ -30,13 +30,13 @@ from django_backwave.core.outcome import (
     Unroutable,
 )
 from django_backwave.core.steps import StepRecord
-from django_backwave.core.tally import Kind, minute_of
+from django_backwave.core.tally import TallyKey, minute_of
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Latch, Schedule
-from django_backwave.models.worker import Unleased
+from django_backwave.models.worker import UnleasedHandler
 from django_backwave.monitoring.rules import RULES
 from django_backwave.store import tally
 from django_backwave.store.database import clock as time
@@ -89,7 +89,11 @@ class Scene:
         return about
 
     def announce(self):
-        healthy = {"names": registry.served_names(), "schedules": list(declarations.declared()), "now": None}
+        healthy = {
+            "names": registry.served_names(),
+            "schedules": list(declarations.declared_schedules()),
+            "now": None,
+        }
         if not self.worker.get("none"):
             serve(**healthy | self.worker)
 
@@ -118,7 +122,7 @@ PAUSED = "overview status doctor why max_paused"
 STOPPED = "overview doctor why max_paused"
 HUNG = "overview doctor why max_running"
 SLOT_KEPT = "overview doctor"
-KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
+KEPT = [UnleasedHandler("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
 def ended(outcome, **options):
@@ -138,7 +142,7 @@ def in_a_step(kind, *, event=False):
         end(running, Snoozed(LATER.total_seconds()))
         if event:
             send_event(job, "pause")
-            events.Sweeper().sweep(using="default")
+            events.EventSweeper().sweep(using="default")
         return scene.wait(job)
 
     return make
@@ -242,7 +246,7 @@ def running(lease=10**6, cancel=False, **worker):
 def without_time_out(progress_after=None):
     def make(scene):
         job = running()(scene)
-        at = time.after(Job.objects.get().started_at, progress_after or 0)
+        at = time.add_seconds(Job.objects.get().started_at, progress_after or 0)
         progress = progress_after and {"done": 1, "total": None, "message": "", "at": at.isoformat()}
         Job.objects.update(timeout_seconds=None, **({"progress": progress} if progress else {}))
         return job
@@ -254,7 +258,7 @@ def with_steps(finished_after):
     def make(scene):
         key = scene.running(job := waiter.enqueue()).key
         Job.objects.update(started_at=time.read("default"), timeout_seconds=None)
-        at = time.after(time.read("default"), finished_after)
+        at = time.add_seconds(time.read("default"), finished_after)
         assert steps.put(
             StepRecord("charge", "step", at, done=True), key, worker=WORKER, using="default", now=at
         )
@@ -314,7 +318,7 @@ def under_strict(scene):
 
 def silent(scene):
     job = running(worker="another")(scene)
-    serve(now=time.after(time.read("default"), -99))
+    serve(now=time.add_seconds(time.read("default"), -99))
     return job
 
 
@@ -327,7 +331,7 @@ def failing(scene):
 
 def failing_between_waits(scene):
     job, minute = failing(scene), minute_of(time.read("default"))
-    tally.add({Kind(minute, "step", "default", "snoozed"): [1000, 0, 0]}, using="default")
+    tally.add_counts({TallyKey(minute, "step", "default", "snoozed"): [1000, 0, 0]}, using="default")
     return job
 
 
@@ -378,7 +382,7 @@ def behind_a_paused_name(scene):
 
 
 def behind_many_paused(scene):
-    scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.metrics.MOST_READ", 1)
+    scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.metrics.MAX_ROWS_READ", 1)
     for _ in range(2):
         echo.enqueue(1)
     job = scene.wait(one(queue_name="default"))
@@ -411,7 +415,7 @@ def consumer(**doing):
         monkeypatch = scene.fixture("monkeypatch")
         monkeypatch.setattr(receivers, "_receivers", {"payments": mock.Mock(database="default")})
         monkeypatch.setattr(
-            "django_backwave.management.commands.backwave_doctor.examine_bridge", lambda _: []
+            "django_backwave.management.commands.backwave_doctor.run_bridge_checks", lambda _: []
         )
         scene.wait()
         if doing:
@@ -422,7 +426,7 @@ def consumer(**doing):
 
 def consume(_, **doing):
     healthy = {"queues": ["payments"], "busy_for": 1.0, "unacked": 0}
-    heartbeat.announce_consumer("host:2:c", using="default", **healthy | doing)
+    heartbeat.register_consumer("host:2:c", using="default", **healthy | doing)
 
 
 def schedule(what=lambda scene: None, *, looks=True, **worker):

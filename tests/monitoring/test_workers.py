@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 import pytest
 from django.db import transaction
 
-from django_backwave.core.outcome import short_class
+from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue.enqueue import insert_many
@@ -45,7 +45,7 @@ MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.h
 
 def history():
     ends = Attempt.objects.values_list("outcome", error_path())
-    return Counter((outcome, short_class(path)) for outcome, path in ends)
+    return Counter((outcome, short_class_name(path)) for outcome, path in ends)
 
 
 def test_a_drain_counts_what_the_history_has(tmp_path):

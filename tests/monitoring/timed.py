@@ -35,4 +35,7 @@ def tell():
     sys.stderr.write(f"seconds={whole:.2f} share={sum(spent) / whole:.4f}\n")
 
 
-TallyWriter.settled, TallyWriter._round = timed(TallyWriter.settled), timed(TallyWriter._round)
+TallyWriter.count_settled, TallyWriter._write_if_needed = (
+    timed(TallyWriter.count_settled),
+    timed(TallyWriter._write_if_needed),
+)

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from django_backwave.worker.database.keepalives import SILENCE
+from django_backwave.worker.database.keepalives import DEAD_PEER_SECONDS
 from tests.clusters.machines import guarded_folder
 from tests.network import servers
 from tests.network.hosts import Host
@@ -169,7 +169,7 @@ def test_a_bulk_write_waits_for_a_lock_for_longer_than_a_dead_connection_lasts(s
         shop.run("import_stock.enqueue()")
         waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'COPY%'"
         wait_until(lambda: shop.server.column(waits))
-        time.sleep(2 * SILENCE)
+        time.sleep(2 * DEAD_PEER_SECONDS)
         cursor.execute("ROLLBACK")
 
     wait_until(lambda: outcomes(worker), what=worker)

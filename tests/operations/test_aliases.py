@@ -5,7 +5,7 @@ import pytest
 from django_backwave import JobState, operations, why
 from django_backwave.client import registry
 from django_backwave.models import Job, Pause
-from django_backwave.monitoring.reads.metrics import Figures
+from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
@@ -29,7 +29,7 @@ def test_a_pause_holds_both_and_everybody_says_so(jobs, name):
     operations.pause(name=name)
 
     assert [why(each).reasons[0].code for each in jobs[:2]] == ["name-paused"] * 2
-    assert Figures("default").paused.names == {NEW, OLD}
+    assert Metrics("default").paused.names == {NEW, OLD}
     assert len(run_jobs()) == 1
     assert operations.resume(name=({NEW, OLD} - {name}).pop()).name == "RESUMED"
     assert len(run_jobs()) == 2

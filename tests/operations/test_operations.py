@@ -117,7 +117,7 @@ def test_by_a_filter():
 def test_some_slices_and_then_the_rest(monkeypatch):
     from django_backwave.store.operate import bulk
 
-    monkeypatch.setattr(bulk, "SLICE", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     for _ in range(5):
         ready(queue="mail")
 

@@ -12,7 +12,7 @@ from django.urls import include, path
 from django_backwave import JobState
 from django_backwave.admin.shards import urls
 from django_backwave.models import Job
-from django_backwave.shards import serving
+from django_backwave.shards import serving_shard
 from tests import processes
 from tests.alerts.conftest import inbox  # noqa: F401
 from tests.alerts.test_workers import given, mails, wait_for_looks  # noqa: F401
@@ -41,7 +41,7 @@ def test_a_shard_that_is_away_is_told_once_and_clears_nothing(shards, inbox, clo
             clock.advance(minutes=2)
             for alias in aliases:
                 serve(using=alias, now=clock.now + timedelta(minutes=1))
-            with serving(aliases[1 + number]):
+            with serving_shard(aliases[1 + number]):
                 sent += inbox.minutes(is_served=False)
         return sent
 

@@ -426,7 +426,9 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
 
 def declare(task, name, occurrence="at", **options):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(declarations, "_origin", lambda: declarations.Origin("tests", name, at_startup=True))
+        patch.setattr(
+            declarations, "_find_origin", lambda: declarations.Origin("tests", name, at_startup=True)
+        )
         return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)
 
 
@@ -443,7 +445,7 @@ def test_a_declared_schedule_belongs_to_one_shard(clock):
     ]
 
     assert [each.database for each in made] == ["default"] * 3 + ["asia"] * 3
-    assert [list(declarations.declared(alias)) for alias in ("eu", "us")] == [[], []]
+    assert [list(declarations.declared_schedules(alias)) for alias in ("eu", "us")] == [[], []]
     assert schedules.pause("named")
     assert (schedules.why("named").database, schedules.run_now("named").database) == ("asia", "asia")
     assert Job.objects.using("us").count() == 0
@@ -452,9 +454,9 @@ def test_a_declared_schedule_belongs_to_one_shard(clock):
 def test_health_names_each_shard_without_a_worker():
     from django_backwave.monitoring import health
 
-    health.facts.found.clear()
-    told = " ".join(health.problems({}))
-    health.facts.found.clear()
+    health.concern_cache.found.clear()
+    told = " ".join(health.find_problems({}))
+    health.concern_cache.found.clear()
 
     assert all(f"{alias}: No worker" in told for alias in ALIASES)
 

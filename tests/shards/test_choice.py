@@ -18,7 +18,7 @@ from django_backwave.exceptions import (
     LikelyMistake,
 )
 from django_backwave.models import Schedule
-from django_backwave.shards import serving
+from django_backwave.shards import serving_shard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.app.models import Entry
 from tests.shards.jobs import Router, tick, where
@@ -72,7 +72,7 @@ def test_an_instance_chooses_in_each_way_to_enqueue():
         asyncio.run(look.aenqueue(order)),
         *enqueue_many(look, [((order,), {})]),
     ]
-    with serving("us"):
+    with serving_shard("us"):
         found.append(look.enqueue(order))
     with transaction.atomic(using="us"):
         transaction.on_commit(lambda: found.append(look.enqueue(order)), using="us")
@@ -168,7 +168,7 @@ def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(se
 
     with pytest.warns(LikelyMistake, match="Nothing has chosen a shard for tests.shards.jobs.tick"):
         assert tick.enqueue(7).database == "default"
-    for block in (on_shard("default"), serving("default")):
+    for block in (on_shard("default"), serving_shard("default")):
         with block:
             tick.enqueue(7)
     look.enqueue(order_in("default"))
@@ -207,7 +207,7 @@ def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_o
     child = where.using(after=getattr(parent, given, parent))
 
     def in_a_handler():
-        with serving("default"):
+        with serving_shard("default"):
             return child.enqueue()
 
     settings.BACKWAVE = {"SHARDS": ["eu", "us"]}
@@ -240,7 +240,7 @@ def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
     parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
     child = look.using(after=parent)
 
-    for block in (on_shard("default"), transaction.atomic(), serving("us")):
+    for block in (on_shard("default"), transaction.atomic(), serving_shard("us")):
         with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
             child.enqueue()
     for call in (lambda: child.enqueue(order_in("default")), child.using(database="default").enqueue):
@@ -249,7 +249,7 @@ def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
     with pytest.raises(InvalidJob, match="several shards, here 'eu' and 'us'"):
         look.using(after=[parent, other]).enqueue()
     settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "us"}
-    with serving("us"), pytest.raises(InvalidJob, match="another shard, 'eu'"):
+    with serving_shard("us"), pytest.raises(InvalidJob, match="another shard, 'eu'"):
         child.enqueue()
 
     assert len(enqueued_jobs()) == 2

@@ -10,12 +10,12 @@ from django.utils import timezone
 
 from django_backwave import JobState, on_shard, operations, schedules
 from django_backwave.amqp import publish
-from django_backwave.base.internal_signals import cut_short
+from django_backwave.base.internal_signals import jobs_cut_short
 from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import LikelyMistake
 from django_backwave.features.schedules import declared
 from django_backwave.models import Job, Outgoing, Schedule, Worker
-from django_backwave.store.running.heartbeat import announce_consumer
+from django_backwave.store.running.heartbeat import register_consumer
 from django_backwave.testing import run_jobs
 from tests import factories
 from tests.shards.jobs import where
@@ -33,7 +33,9 @@ def clear(*arguments):
 def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, monkeypatch, request):
     settings.BACKWAVE |= {"ON_DEAD_LETTER": "tests.store.latches.handlers.alert", "RABBITMQ": {}}
     monkeypatch.setattr(declared, "_declared", {})
-    monkeypatch.setattr(declared, "_origin", lambda: declared.Origin("shop.jobs", None, at_startup=False))
+    monkeypatch.setattr(
+        declared, "_find_origin", lambda: declared.Origin("shop.jobs", None, at_startup=False)
+    )
     declared.schedule(where.using(database="eu"), "0 3 * * *")  # which no worker has seen yet
     with on_shard("eu"):
         running = where.using(queue_name="last try", max_attempts=1).enqueue()
@@ -46,8 +48,8 @@ def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, mon
     with pytest.warns(LikelyMistake, match="OTHER_DATABASES"):  # no setting names this outbox
         where.using(outbox="other", database="us").enqueue()
     told = []
-    cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
-    request.addfinalizer(lambda: cut_short.disconnect(tell))
+    jobs_cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
+    request.addfinalizer(lambda: jobs_cut_short.disconnect(tell))
 
     text = clear("--noinput")
 
@@ -88,7 +90,7 @@ def test_it_changes_no_database_while_somebody_works_on_one(who):
         row = {"pid": 1, "started_at": now, "seen_at": now, "names": [], "concurrency": 1}
         Worker.objects.using("asia").create(name="web1:1:a", **row)
     else:
-        announce_consumer("web1:1:a", queues=[], busy_for=None, unacked=0, using="asia")
+        register_consumer("web1:1:a", queues=[], busy_for=None, unacked=0, using="asia")
 
     with pytest.raises(CommandError, match=r"'asia' .* may be production, because web1:1:a works on it"):
         clear("--noinput")

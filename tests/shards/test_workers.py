@@ -220,14 +220,14 @@ def test_readers_give_up_on_a_silent_shard(shards, settings):
         where.get_result(result.id)
     else:
         time.sleep(2.5)  # until the last answer no longer counts
-    health.facts.found.clear()
+    health.concern_cache.found.clear()
     with shards.last_silent():
         assert where.get_result(result.id).database == "eu"
         with pytest.raises(OperationalError, match=f"'{LAST}' has not answered"):
             where.get_result(str(new_id()))
-        told = health.problems({})
+        told = health.find_problems({})
         status = run(shards, "backwave_status", "--shard", "all")
-    health.facts.found.clear()
+    health.concern_cache.found.clear()
 
     assert [each for each in told if "does not answer" in each] == [f"{LAST}: The database does not answer."]
     assert (status.code, len(status.said("has not answered"))) == (1, 1)

@@ -63,7 +63,7 @@ class Limits:
     @contextmanager
     def lingering(self):
         """Let some takes pause between reading the gates and starting, so that other workers come between."""
-        start = LimitClaimer._start
+        start = LimitClaimer._start_jobs
 
         def linger(taker, grants, take):
             call = self.claiming.call
@@ -71,7 +71,7 @@ class Limits:
                 call.sleep(call.pace.between(0.1, 1.5))
             return start(taker, grants, take)
 
-        with mock.patch.object(LimitClaimer, "_start", linger):
+        with mock.patch.object(LimitClaimer, "_start_jobs", linger):
             yield
 
     def given(self, release, taken):

@@ -18,8 +18,8 @@ from django_backwave.core.outcome import (
     Succeeded,
     Unroutable,
 )
-from django_backwave.core.protocol import Verdict
-from django_backwave.core.states import FAILURES, MOVES, PENDING, TERMINAL, AttemptOutcome, JobState
+from django_backwave.core.protocol import SettleVerdict
+from django_backwave.core.states import FAILURES, PENDING, TERMINAL, TRANSITIONS, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from tests.simulation.database import EMPTY, Dump, Ended, Row
 
@@ -105,11 +105,13 @@ class Oracles:
             key = report.job.key
             self.reported.setdefault((key.job_id.hex, key.attempt, worker), []).append(report.outcome)
 
-    def _told_verdicts(self, call: Call, verdicts: Mapping[AttemptKey, Verdict]) -> None:
+    def _told_verdicts(self, call: Call, verdicts: Mapping[AttemptKey, SettleVerdict]) -> None:
         """Compare verdicts with what came of the reports."""
         # A worker may tell of two attempts of one job at once, and only the later one counts.
         written = {
-            key.job_id for key, told in verdicts.items() if told not in (Verdict.STALE, Verdict.LOCKED)
+            key.job_id
+            for key, told in verdicts.items()
+            if told not in (SettleVerdict.STALE, SettleVerdict.LOCKED)
         }
         for report in call.reports:
             key = report.job.key
@@ -117,12 +119,15 @@ class Oracles:
             self.world.saw(f"verdict: {verdict.value}")
             end = self.ends.get((job, key.attempt))
             by_me = end is not None and end[1] == call.owner.name and end[0] in REPORTS
-            if verdict in (Verdict.APPLIED, Verdict.CANCELLED, Verdict.LANDED) and not by_me:
+            if (
+                verdict in (SettleVerdict.APPLIED, SettleVerdict.CANCELLED, SettleVerdict.LANDED)
+                and not by_me
+            ):
                 self.says("verdict", f"{_name(key)} is {verdict.value}, but was ended by {end}")
             settled = by_me and end is not None and end[0] in SETTLES  # a timeout may lose to its own success
-            if verdict is Verdict.STALE and settled and report.started_after is not None:
+            if verdict is SettleVerdict.STALE and settled and report.started_after is not None:
                 self.says("verdict", f"{_name(key)} is stale, but its report was applied")
-            if verdict is Verdict.STALE and job in call.ended and key.job_id not in written:
+            if verdict is SettleVerdict.STALE and job in call.ended and key.job_id not in written:
                 self.says("stale", f"{_name(key)} is stale, but its report has changed the row")
 
     # After each commit.
@@ -183,7 +188,7 @@ class Oracles:
         edge = (old.state, new.state)
         self.world.edges[edge] = self.world.edges.get(edge, 0) + 1
         self.world.note(f"{call.owner.name} {call.kind}: {self._told(job, old)} → {self._told(job, new)}")
-        legal = JobState(new.state) in MOVES[JobState(old.state)]
+        legal = JobState(new.state) in TRANSITIONS[JobState(old.state)]
         if not legal or (new.state == RUNNING and call.kind not in CLAIMS):
             self.says("legal-moves", f"{call.kind}: {self._told(job, old)} → {self._told(job, new)}")
 

@@ -148,7 +148,7 @@ class Operator(Person):
         """Let everything that is paused go on."""
 
         def work(_: Call) -> None:
-            paused = pause.pauses(using=ALIAS)
+            paused = pause.read_pauses(using=ALIAS)
             for kind, targets in ((Pause.Kind.QUEUE, paused.queues), (Pause.Kind.NAME, paused.names)):
                 for target in sorted(targets):
                     pause.resume(kind, target, actor=self.name, using=ALIAS)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from django_backwave.core.states import MOVES, JobState
+from django_backwave.core.states import TRANSITIONS, JobState
 from tests.simulation.runs import Result
 
 #: Every move of the table, but for those of WAITING, which test_graphs.py and test_limits.py demand.
 EDGES = frozenset(
     (old.value, new.value)
-    for old, news in MOVES.items()
+    for old, news in TRANSITIONS.items()
     for new in news
     if JobState.WAITING not in (old, new)
 )

@@ -16,7 +16,7 @@ from django.db.models import QuerySet
 
 from django_backwave.core import outcome
 from django_backwave.core.driver import driver
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
@@ -120,7 +120,7 @@ def _notes_what_is_stale(real: Any) -> Any:
         rows = [
             Attempt(job_id=key.job_id, number=key.attempt, worker=worker, outcome="failed",
                     finished_at="2026-03-01T12:00:00Z")
-            for key, verdict in verdicts.items() if verdict is Verdict.STALE
+            for key, verdict in verdicts.items() if verdict is SettleVerdict.STALE
         ]  # fmt: skip
         Attempt.objects.using(using).bulk_create(rows, ignore_conflicts=True)
         return verdicts
@@ -156,8 +156,10 @@ def _prunes_everything(*, using: str, **_: Any) -> int:
 @contextmanager
 def _commits_anyway() -> Iterator[None]:
     with (
-        mock.patch.object(atomic, "_complete", _completes_anyway(atomic._complete)),
-        mock.patch.object(atomic, "_may_begin", return_value=True),
+        mock.patch.object(
+            atomic, "_complete_or_raise_busy", _completes_anyway(atomic._complete_or_raise_busy)
+        ),
+        mock.patch.object(atomic, "_passes_sqlite_fence", return_value=True),
     ):
         yield
 
@@ -175,7 +177,7 @@ def _failures_are_free() -> Iterator[None]:
 def _nobody_sweeps() -> Iterator[None]:
     with (
         mock.patch.object(expire, "expire", return_value=[]),
-        mock.patch.object(expire, "expire_dead", return_value=[]),
+        mock.patch.object(expire, "expire_dead_worker", return_value=[]),
     ):
         yield
 
@@ -198,7 +200,7 @@ def _raises(*_: Any, **__: Any) -> Any:
 
 
 def _says_applied(unmatched: Any, **_: Any) -> Any:
-    return {settlement.key: Verdict.APPLIED for settlement in unmatched}
+    return {settlement.key: SettleVerdict.APPLIED for settlement in unmatched}
 
 
 SABOTAGES = [
@@ -224,7 +226,9 @@ SABOTAGES = [
     Sabotage(
         "settle does without the fence",
         ("provenance",),
-        _replaced(portable, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.still_held)),
+        _replaced(
+            portable, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.find_still_held)
+        ),
         ("sqlite",),
         first=(6, 0),
     ),
@@ -245,13 +249,13 @@ SABOTAGES = [
     Sabotage(
         "a stale report leaves a trace",
         ("stale",),
-        _replaced(settle, "_judge_unwritten", _notes_what_is_stale(settle._judge_unwritten)),
+        _replaced(settle, "_verdicts_for_unwritten", _notes_what_is_stale(settle._verdicts_for_unwritten)),
         first=(14, 15),
     ),
     Sabotage(
         "every report is said to be applied",
         ("verdict",),
-        _replaced(settle, "_judge_unwritten", _says_applied),
+        _replaced(settle, "_verdicts_for_unwritten", _says_applied),
         first=(7, 10),
     ),
     Sabotage(
@@ -279,7 +283,7 @@ SABOTAGES = [
     Sabotage(
         "the sweep forgets that a cancel was requested",
         ("cancel",),
-        _replaced(expire, "_decide", _forgets_cancels(expire._decide)),
+        _replaced(expire, "_decide_for_lease", _forgets_cancels(expire._decide_for_lease)),
         first=(7, 6),
     ),
     Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(61, 10)),
@@ -299,19 +303,19 @@ SABOTAGES = [
     Sabotage(
         "the sweep takes every crash for a shutdown",
         ("shutdown",),
-        _replaced(expire, "_outcome", lambda *_, **__: outcome.Released()),
+        _replaced(expire, "_unreported_outcome", lambda *_, **__: outcome.Released()),
     ),
     Sabotage("nobody sweeps", ("liveness",), _nobody_sweeps, first=(1, 3)),
     Sabotage(
         "a worker believes in longer leases",
         ("belief",),
-        _replaced(driver.Driver, "_lease", lambda *_: 100.0),
+        _replaced(driver.Driver, "_lease_seconds", lambda *_: 100.0),
         first=(30, 64),
     ),
     Sabotage(
         "a worker hears of no pause",
         ("pause",),
-        _replaced(driver.Driver, "_paused", _hears_nothing),
+        _replaced(driver.Driver, "_on_pauses_read", _hears_nothing),
         first=(3, 3),
     ),
     Sabotage(

@@ -10,7 +10,7 @@ from collections import Counter
 from datetime import datetime, timedelta
 from functools import partial
 
-from django_backwave.features.schedules.crontab import rule_of
+from django_backwave.features.schedules.crontab import parse_rule
 from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.due_schedules import Timetable
 from django_backwave.features.schedules.store import enqueue as store
@@ -37,7 +37,7 @@ def code(*, old):
         f"code:{name}": Schedule(
             id=f"code:{name}",
             task=tick.using(key=key, on_conflict="reject") if name == "keyed" else tick,
-            rule=rule_of(timedelta(seconds=OLD if old and name == "moved" else seconds)),
+            rule=parse_rule(timedelta(seconds=OLD if old and name == "moved" else seconds)),
             args=[],
             kwargs={"who": name},
             occurrence="at",
@@ -68,11 +68,11 @@ class Keeper:
         self.looks += 1
         if self.world.clock.seconds < END:
             self.world.call(
-                Call(self, "look", lambda _: self.timetable.look(), self.rest, (*self.place, self.looks))
+                Call(self, "look", lambda _: self.timetable.poll(), self.rest, (*self.place, self.looks))
             )
 
     def rest(self, ended):
-        self.world.at(1.0 if ended.error else min(5.0, ended.value.rest), self.look, self)
+        self.world.at(1.0 if ended.error else min(5.0, ended.value.next_due_in), self.look, self)
 
     def freeze(self):
         self.frozen_until = self.world.clock.micros + round(self.draw.between(1, 8) * SECOND)
@@ -145,11 +145,11 @@ def _operate(world, number, draw):
     operator.value, operator.began = draw.chance(0.5), world.clock.seconds
 
     def work(_):
-        for row in store.rows_of(store.by_ids(["code:operated"], using=ALIAS)):
+        for row in store.read_rows(store.by_ids(["code:operated"], using=ALIAS)):
             if kind == "paused":
                 operate.set_paused(row, operator.value, actor="", using=ALIAS)
             else:
-                rule = rule_of(timedelta(seconds=OVERRIDE)) if operator.value else None
+                rule = parse_rule(timedelta(seconds=OVERRIDE)) if operator.value else None
                 operate.override(row, rule, actor="", using=ALIAS)
 
     operator.call(kind, work, lambda _: None)

@@ -22,7 +22,7 @@ from django_backwave.core.outcome import (
     Released,
     Succeeded,
 )
-from django_backwave.core.protocol import Recounted
+from django_backwave.core.protocol import FailuresRecounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
 from django_backwave.features.steps.step_runner import StepRunner
@@ -31,7 +31,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.settle import atomic
 from django_backwave.worker.database import outages
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import WorkerHost
 from tests.app.models import Entry
 from tests.simulation.database import ALIAS, STEP_LINE
 from tests.simulation.workload import HORIZON
@@ -81,8 +81,8 @@ def in_virtual_time():
     """Switch off what goes by the real clock, or by what a connection has done in an earlier run."""
     with (
         mock.patch.object(step_marks, "drop_if_dead"),
-        mock.patch.object(outages, "met_by_handler"),
-        mock.patch.object(atomic, "LAST_BOUNDS", "SELECT 1"),
+        mock.patch.object(outages, "record_handler_error"),
+        mock.patch.object(atomic, "SET_TIMEOUTS_SQL", "SELECT 1"),
         mock.patch.object(plan_cache, "_may_prepare", return_value=False),
     ):
         yield
@@ -109,12 +109,12 @@ class Handler:
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
         self.process, self.execution, self.world = process, execution, process.world
-        self.host, self.switch, self.notes = Host(process.name, ALIAS), execution.switch, Notes()
+        self.host, self.switch, self.notes = WorkerHost(process.name, ALIAS), execution.switch, Notes()
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
         self._steps = StepRunner(self, TASK)
-        self._steps._functions._judge = _failed
+        self._steps._functions._outcome_of_error = _failed
         self._reason, self._advanced = None, False
         self.line = None
         self.began, self.saw = 0, {}  # when its latest call began, and the events of that moment
@@ -129,11 +129,11 @@ class Handler:
         """It has no second connection, so a write that fails ends the attempt."""
         return SimpleNamespace(write=lambda write: write(using=ALIAS))
 
-    def count_from(self, failures, max_attempts):
+    def set_failure_counts(self, failures, max_attempts):
         process = self.process
         self.execution.job = self.job._replace(failures=failures)
         counts = self.job.key, failures, max_attempts
-        self.world.at(0.0, lambda: process.feed(Recounted(process.now(), *counts)), process)
+        self.world.at(0.0, lambda: process.feed(FailuresRecounted(process.now(), *counts)), process)
 
     def before_mark(self): ...
 
@@ -161,7 +161,7 @@ class Handler:
             self._end(Succeeded(f'"{self.job.attempt}"'))
             return
         # Asked before the time passes: a lease that is lost meanwhile is for the fence to find.
-        self._reason, self.switch.leaving = self.switch.reason, self.process.told_to_stop
+        self._reason, self.switch.shutting_down = self.switch.reason, self.process.told_to_stop
         is_one_step = self.world.database.name == "sqlite"  # no time passes within a call there
         wait = self._takes(self._lines[0]) if is_one_step else 0.0
         self.world.at(wait, partial(self._call, "step", self._work, self._worked), self.process)

@@ -24,10 +24,10 @@ def test_no_child_is_early_lost_or_run_twice(database):
 
 
 def free_all(ids, at, using):
-    queries.jobs(ids, using).filter(state=WAITING).update(state=READY)
+    queries.jobs_by_id(ids, using).filter(state=WAITING).update(state=READY)
 
 
-def flag_nobody(ids, latches, *, using, real=add._flag_some):
+def flag_nobody(ids, latches, *, using, real=add._flag_and_insert):
     real([], latches, using=using)
 
 
@@ -36,12 +36,12 @@ def flag_nobody(ids, latches, *, using, real=add._flag_some):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("latch", "django_backwave.store.latches.unblock.free", free_all),
-        ("latch", "django_backwave.store.latches.add.for_requeued", lambda *_, **__: None),
-        ("latch", "django_backwave.store.latches.add.call_back", lambda *_, **__: None),
-        ("liveness", "django_backwave.store.latches.add._flag_some", flag_nobody),
-        ("liveness", "django_backwave.store.latches.sweep._flag", lambda *_: None),
-        ("cancel", "django_backwave.store.latches.unblock.opens", lambda *_: False),
+        ("latch", "django_backwave.store.latches.unblock.free_children", free_all),
+        ("latch", "django_backwave.store.latches.add.relatch_requeued_jobs", lambda *_, **__: None),
+        ("latch", "django_backwave.store.latches.add.reblock_children", lambda *_, **__: None),
+        ("liveness", "django_backwave.store.latches.add._flag_and_insert", flag_nobody),
+        ("liveness", "django_backwave.store.latches.sweep._set_latching", lambda *_: None),
+        ("cancel", "django_backwave.store.latches.unblock.opens_latch", lambda *_: False),
     ],
 )
 def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):

@@ -53,6 +53,6 @@ def test_the_oracle_notices_a_start_whose_gates_are_not_checked(database, monkey
     def unchecked(taker, started, routes):
         return [job._replace(may_prefetch=False) for _, job in started if job], []
 
-    monkeypatch.setattr(LimitClaimer, "_check", unchecked)
+    monkeypatch.setattr(LimitClaimer, "_verify_routes", unchecked)
 
     assert first_violation(database, range(8, 80)) == "places"

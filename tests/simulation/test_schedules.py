@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.decide import ScheduleRow
 from tests.simulation.faults import Plan
 from tests.simulation.schedules import run
 
@@ -24,7 +24,7 @@ def forgetful(row, dealt):
     return row._replace(done_until=row.since)
 
 
-def making_up(row, rule, at, real=Row.restarted):
+def making_up(row, rule, at, real=ScheduleRow.restarted):
     return real(row, rule, at)._replace(done_until=row.done_until)
 
 
@@ -32,9 +32,9 @@ def making_up(row, rule, at, real=Row.restarted):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("occurrence", "django_backwave.features.schedules.store.enqueue._with_job", forgetful),
-        ("punctual", "django_backwave.features.schedules.decide.LATE", timedelta(0)),
-        ("early", "django_backwave.features.schedules.decide.Row.restarted", making_up),
+        ("occurrence", "django_backwave.features.schedules.store.enqueue._with_last_job_id", forgetful),
+        ("punctual", "django_backwave.features.schedules.decide.LATE_AFTER", timedelta(0)),
+        ("early", "django_backwave.features.schedules.decide.ScheduleRow.restarted", making_up),
     ],
 )
 def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):

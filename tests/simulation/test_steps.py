@@ -54,22 +54,22 @@ def test_a_seed_replays(database):
 
 
 def without_expiry(instant):
-    return fence.guard_of_one(instant).replace(f"AND j.lease_expires_at > {instant}", "")
+    return fence.single_job_guard_sql(instant).replace(f"AND j.lease_expires_at > {instant}", "")
 
 
 def reopen_all(job_ids, *, using):
-    steps.of(job_ids, using).update(done_at=None)
+    steps.step_marks(job_ids, using).update(done_at=None)
 
 
 def commits_anyway(job, write, **given):
-    return atomic.stepping(job, lambda now: write(now) or True, **given)
+    return atomic.atomic_step_transaction(job, lambda now: write(now) or True, **given)
 
 
 def newest_first(job_id, using):
     return Event.objects.using(using).filter(job_id=job_id).order_by("-pk")
 
 
-def taken_at_once(job_id, names, *, using, real=events.oldest):
+def taken_at_once(job_id, names, *, using, real=events.oldest_event):
     if event := real(job_id, names, using=using):
         events.remove(event[0], using=using)
     return event
@@ -102,7 +102,7 @@ SABOTAGES = {
     ),
     "a write commits without its mark": (
         "step-write",
-        "django_backwave.features.steps.marks.stepping",
+        "django_backwave.features.steps.marks.atomic_step_transaction",
         commits_anyway,
         6,
     ),
@@ -114,20 +114,25 @@ SABOTAGES = {
     ),
     "an event goes before its mark": (
         "event",
-        "django_backwave.features.steps.store.events.oldest",
+        "django_backwave.features.steps.store.events.oldest_event",
         taken_at_once,
         0,
     ),
-    "the newest event first": ("event", "django_backwave.features.steps.store.events.of", newest_first, 0),
+    "the newest event first": (
+        "event",
+        "django_backwave.features.steps.store.events.pending_events",
+        newest_first,
+        0,
+    ),
     "an event is overlooked": (
         "event",
-        "django_backwave.features.steps.store.events.oldest",
+        "django_backwave.features.steps.store.events.oldest_event",
         lambda *_, **__: None,
         0,
     ),
     "no sweep of events": (
         "asleep",
-        "django_backwave.features.steps.store.events.Sweeper.sweep",
+        "django_backwave.features.steps.store.events.EventSweeper.sweep",
         lambda *_, **__: (False, False),
         1,
     ),
@@ -140,7 +145,7 @@ SABOTAGES = {
 @pytest.mark.parametrize(("oracle", "target", "broken", "first"), SABOTAGES.values(), ids=SABOTAGES)
 def test_an_oracle_notices(database, monkeypatch, request, oracle, target, broken, first):
     monkeypatch.setattr(target, broken)
-    for cached in (marks._put_sql, add_ons.of):
+    for cached in (marks._write_mark_sql, add_ons.load_hook):
         cached.cache_clear()
         request.addfinalizer(cached.cache_clear)
     plans = (Plan(seed, database.name, steps=True) for seed in range(first, first + 40))

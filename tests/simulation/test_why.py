@@ -5,11 +5,11 @@ from django.db import transaction
 
 from django_backwave.core.states import READY
 from django_backwave.models import Job
-from django_backwave.monitoring.reads.why import explain
+from django_backwave.monitoring.reads.why import explain_job
 from django_backwave.store.claim import claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.maintenance import expire
-from django_backwave.store.operate.pause import pauses
+from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import lookups
 from tests.monitoring.why.support import serve
 from tests.simulation.database import ALIAS
@@ -29,7 +29,7 @@ def cross_check(now):
     here = {"using": ALIAS, "now": now}
     serve("witness", names=NAMES, **here)
     said = {
-        pk: explain(pk, **here).reasons[0] for pk in Job.objects.using(ALIAS).values_list("pk", flat=True)
+        pk: explain_job(pk, **here).reasons[0] for pk in Job.objects.using(ALIAS).values_list("pk", flat=True)
     }
 
     def having(*codes):
@@ -39,7 +39,7 @@ def cross_check(now):
     # A job that was handed back has that reason both before and after it is due again.
     due_again = Job.objects.using(ALIAS).filter(pk__in=having("handed-back"), state=READY, due_at__lte=now)
     free = having(*FREE) | set(due_again.values_list("pk", flat=True))
-    paused, taken = pauses(using=ALIAS), set()
+    paused, taken = read_pauses(using=ALIAS), set()
     for queue in set(QUEUES) - paused.queues:
         order = ClaimRequest(queue, 100, 100, 60.0, skip_names=tuple(paused.names))
         for place, job in enumerate(claim.claim(order, worker="witness", **here).jobs):

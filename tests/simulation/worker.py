@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.driver.dispatch import is_lanes
+from django_backwave.core.driver.dispatch import is_lanes_name
 from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
@@ -27,39 +27,39 @@ from django_backwave.core.outcome import (
     Snoozed,
     Succeeded,
     Unroutable,
-    timed_out,
+    timeout_outcome,
 )
 from django_backwave.core.protocol import (
-    Began,
-    Chore,
-    ChoreDone,
+    AtomicCommitted,
     Claim,
     ClaimAnswered,
     Command,
     CommandFailed,
-    Completed,
     Event,
     Exit,
-    Extend,
+    ExtendLease,
     Finished,
-    Overdue,
+    MaintenanceDone,
+    MaintenanceTask,
     Paused,
     ReleaseUnknown,
     Renewal,
     Renewed,
     Report,
+    ReportOverdue,
+    ReportStuck,
     Scan,
     Scanned,
     Settle,
     Settled,
+    SettleVerdict,
     Start,
     StopHandler,
     StopReason,
     StopRequested,
     StoreCommand,
-    Stuck,
     Tick,
-    Verdict,
+    TimeoutStarted,
     Withdraw,
     Withdrawn,
     Woken,
@@ -70,7 +70,7 @@ from django_backwave.store import sequences
 from django_backwave.store.claim import claim, release
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import expire, retention
 from django_backwave.store.operate import pause
 from django_backwave.store.running import heartbeat
@@ -155,9 +155,9 @@ class Process:
         self._paused: frozenset[str] = frozenset()
         self._ticks = self._beats = self._counted = 0
         self._beat_at = self.now()
-        self._interval = self.driver.beat_every()
+        self._interval = self.driver.heartbeat_interval()
         self.told_to_stop = False
-        self._latches, self._sent = Sweeper(), events.Sweeper()
+        self._latches, self._sent = LatchSweeper(), events.EventSweeper()
         self._limits = self.world.limits.release(*self.place)
         self._lanes = self._new_lanes()
         self.world.note(f"{self.name} starts")
@@ -189,7 +189,7 @@ class Process:
     @property
     def idle(self) -> bool:
         """Whether it holds nothing and has nothing under way."""
-        return self.driver._held.idle and not (self._pumping or self._commands or self.running)
+        return self.driver._attempts.idle and not (self._pumping or self._commands or self.running)
 
     def feed(self, event: Event) -> None:
         """Step the driver, and see to its commands."""
@@ -198,7 +198,7 @@ class Process:
         if not self.alive:
             return
         self._plan_tick()
-        interval = self.driver.beat_every()
+        interval = self.driver.heartbeat_interval()
         if interval < self._interval:
             self._interval = interval
             self._plan_beat()
@@ -241,15 +241,15 @@ class Process:
                 self._withdraw(keys)
             case StopHandler(key, reason):
                 self._tell(key, reason)
-            case Extend(key, lease_ends):
+            case ExtendLease(key, lease_ends):
                 execution = self.executions.get(key)
                 if execution is not None:
                     execution.switch.extend(lease_ends)
                     execution.lease_ends = lease_ends
                     self._check_belief(execution)
-            case Overdue():
+            case ReportOverdue():
                 self.world.saw("handler overdue")
-            case Stuck():
+            case ReportStuck():
                 self.world.saw("worker stuck")
             case Exit(stuck):
                 self.world.note(f"{self.name} ends, {len(stuck)} stuck")
@@ -302,7 +302,7 @@ class Process:
         execution.started_at = self.now()
         self._check_belief(execution)
         if execution.job.timeout_seconds is not None:
-            self.feed(Began(self.now(), execution.job.key, execution.job.timeout_seconds))
+            self.feed(TimeoutStarted(self.now(), execution.job.key, execution.job.timeout_seconds))
         place = (execution.spec.number, execution.job.attempt)
         if execution.spec.kind == "plain" and self.world.faults.happens("cut-off", *place) is not None:
             execution.stopping = True  # so that no request to stop ends it
@@ -363,7 +363,9 @@ class Process:
         self.world.oracles.sends([report], self.name)
 
         def work(call: Call) -> None:
-            with atomic.completing(gate, job, worker=self.name, report=lambda: report, using=ALIAS):
+            with atomic.atomic_job_transaction(
+                gate, job, worker=self.name, report=lambda: report, using=ALIAS
+            ):
                 Entry.objects.using(ALIAS).create(key=f"{job.job_id.hex}:{job.attempt}", value="")
                 call.sleep(seconds)
                 self._handler(execution)
@@ -375,7 +377,7 @@ class Process:
         if error is None:
             execution.completed = True
             if execution.spec.kind == "block":
-                self.feed(Completed(self.now(), execution.job.key))
+                self.feed(AtomicCommitted(self.now(), execution.job.key))
                 self.world.at(0.4, partial(self._end, execution, Succeeded("null"), settled=True), self)
             else:
                 self._end(execution, Succeeded("null"), settled=True)
@@ -403,7 +405,7 @@ class Process:
             case StopReason.CANCEL:
                 return Cancelled()
             case StopReason.TIMEOUT:
-                return timed_out(execution.job.timeout_seconds or 0.0)
+                return timeout_outcome(execution.job.timeout_seconds or 0.0)
             case _:
                 return Released()
 
@@ -489,7 +491,7 @@ class Process:
         for event in inbox:
             if isinstance(event, Woken) and event.lane and self.driver.options.serves(event.queue):
                 self.world.saw("notification named a lane")
-                self._lanes.heard(event.queue, event.lane)
+                self._lanes.add_notified_lane(event.queue, event.lane)
             if not isinstance(event, Finished) and self.alive:
                 self.feed(event)
         if reports and self.alive:
@@ -502,7 +504,11 @@ class Process:
         command, paused = self._commands.popleft()
         commands = [command]
         following = self._commands[0][0] if self._commands else None
-        if isinstance(command, Settle) and isinstance(following, Claim) and not is_lanes(following.queue):
+        if (
+            isinstance(command, Settle)
+            and isinstance(following, Claim)
+            and not is_lanes_name(following.queue)
+        ):
             command, paused = self._commands.popleft()
             commands.append(command)
         kind, work = self._command(commands)
@@ -523,10 +529,10 @@ class Process:
                 return self._settling(reports, commands[1:])
             case ReleaseUnknown(known):
                 return "release", lambda _: self._release(known)
-            case Chore("Sweep"):
+            case MaintenanceTask("Sweep"):
                 jitter = self.world.streams.of("sweep", *self.place, self._counted).unit()
                 return "sweep", lambda _: self._sweep(jitter)
-            case Chore("Prune"):
+            case MaintenanceTask("Prune"):
                 keep = KEEP if self.host.prunes else None
                 prune = partial(retention.prune, keep_done=keep, keep_dead=keep, using=ALIAS)
                 return "prune", lambda _: prune()
@@ -541,7 +547,7 @@ class Process:
         given: dict[str, Any] = {"worker": self.name, "unroutable_grace": GRACE, "using": ALIAS}
         if not claims:
             return "settle", lambda _: settle.settle(reports, **given)
-        request = ClaimRequest.of(claims[0], lease=self.options.lease)
+        request = ClaimRequest.from_command(claims[0], lease=self.options.lease)
 
         def both(_: Call) -> Any:
             verdicts, taken = settle.settle_and_claim(reports, request, **given)
@@ -551,8 +557,8 @@ class Process:
 
     def _claim(self, command: Claim, call: Call) -> ClaimResult:
         self.world.limits.claiming.call = call
-        request = ClaimRequest.of(command, lease=self.options.lease)
-        if is_lanes(command.queue):
+        request = ClaimRequest.from_command(command, lease=self.options.lease)
+        if is_lanes_name(command.queue):
             # A real worker that has given a claim up runs no more of its code, and meanwhile makes others.
             lanes = self._new_lanes() if call.given_up else self._lanes
             if call.given_up:
@@ -563,8 +569,8 @@ class Process:
         return self.world.limits.given(self._limits, taken)
 
     def _release(self, known: frozenset[AttemptKey]) -> bool:
-        release.release_unknown(known, worker=self.name, using=ALIAS)
-        return release.holds_unknown(known, worker=self.name, using=ALIAS)
+        release.release_unknown_leases(known, worker=self.name, using=ALIAS)
+        return release.has_unknown_leases(known, worker=self.name, using=ALIAS)
 
     def _sweep(self, jitter: float) -> None:
         expire.expire(jitter=lambda: jitter, using=ALIAS)
@@ -603,14 +609,14 @@ class Process:
             case Settle():
                 return [Settled(now, dict(sorted(value.items())))]
             case ReleaseUnknown() as command:
-                return [ChoreDone(now, command, more=value)]
-            case Chore() as command:
-                return [ChoreDone(now, command, more=False)]
+                return [MaintenanceDone(now, command, more=value)]
+            case MaintenanceTask() as command:
+                return [MaintenanceDone(now, command, more=False)]
         raise AssertionError(commands)
 
     def _forget(self, event: Settled) -> None:
         for key, verdict in event.verdicts.items():
-            if verdict is not Verdict.LOCKED:
+            if verdict is not SettleVerdict.LOCKED:
                 self.executions.pop(key, None)
 
     def _answered(self, command: Any, taken: ClaimResult, sent_at: float) -> ClaimAnswered:
@@ -651,7 +657,7 @@ class Process:
 
     def _beat(self) -> None:
         sent_at = self._beat_at = self.now()
-        keys = [key for key in self.driver.beating() if key in self.executions]
+        keys = [key for key in self.driver.attempts_to_renew() if key in self.executions]
         held = {key: self._started_at(self.executions[key]) for key in keys}
         if self.world.faults.happens("heartbeat-lost", *self.place, self._beats) is not None:
             self.world.saw("heartbeat lost")
@@ -679,7 +685,7 @@ class Process:
             self.world.saw("heartbeat learns that a lease is lost")
         self.feed(Renewed(self.now(), dict(sorted(ended.value.items())), sent_at))
         if self.alive:
-            self._call("pauses", lambda _: pause.pauses(using=ALIAS), self._pauses_read)
+            self._call("pauses", lambda _: pause.read_pauses(using=ALIAS), self._pauses_read)
 
     def _pauses_read(self, ended: Ended) -> None:
         if ended.error is None:
@@ -689,13 +695,13 @@ class Process:
             self._rest()
 
     def _rest(self) -> None:
-        self._interval = self.driver.beat_every()
+        self._interval = self.driver.heartbeat_interval()
         self._plan_beat()
 
     @staticmethod
     def _started_at(execution: Execution) -> datetime | None:
         after = execution.started_after
-        return None if after is None else store_clock.after(execution.job.claimed_at, after)
+        return None if after is None else store_clock.add_seconds(execution.job.claimed_at, after)
 
 
 class _Snooze(Expected):
@@ -772,7 +778,7 @@ class Supervisor:
         world = self._host.world
         jitter = world.streams.of("estate", self._dead, number).unit()
         work = partial(
-            expire.expire_dead, self._dead, ordered=self._ordered, jitter=lambda: jitter, using=ALIAS
+            expire.expire_dead_worker, self._dead, ordered=self._ordered, jitter=lambda: jitter, using=ALIAS
         )
         place = ("supervisor", self._dead, number)
         world.call(Call(self, "dead", lambda _: work(), lambda _: None, place))

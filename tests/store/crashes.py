@@ -23,17 +23,17 @@ from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.core.work import to_json
-from django_backwave.features.schedules.crontab import rule_of
-from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.crontab import parse_rule
+from django_backwave.features.schedules.decide import ScheduleRow
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import prepared
 from django_backwave.store.enqueue.enqueue import insert_children, insert_many, insert_one
 from django_backwave.store.enqueue.unique import keys
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import prune
@@ -43,7 +43,7 @@ from django_backwave.store.operate.adjust import run_now
 from django_backwave.store.operate.discard import discard
 from django_backwave.store.operate.run_again import run_again
 from django_backwave.store.running import marks
-from django_backwave.store.settle.atomic import CompletionState, completing
+from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from tests.app.models import Entry
 from tests.factories import (
     FAILED,
@@ -74,9 +74,9 @@ class Transaction:
 
 
 def one_occurrence():
-    row = Row.new("code:sync", rule_of("@hourly"), NOW)
+    row = ScheduleRow.new("code:sync", parse_rule("@hourly"), NOW)
     schedules.insert([row], using="default")
-    return schedules.Move(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
+    return schedules.ScheduleUpdate(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
 
 
 def child_of(job_id):
@@ -86,7 +86,7 @@ def child_of(job_id):
 def a_running_parent():
     parent = claimed()
     child_of(parent.job_id)
-    Sweeper().sweep(using="default", now=NOW)
+    LatchSweeper().sweep(using="default", now=NOW)
     return report(parent)
 
 
@@ -98,7 +98,7 @@ def in_a_lane() -> None:
 
 
 def receive(id) -> None:
-    with inbox.receiving({id: 0}, using="default"):
+    with inbox.receiving_transaction({id: 0}, using="default"):
         Entry.objects.create(key=id.hex, value="")
 
 
@@ -106,7 +106,7 @@ def transactions() -> dict[str, Transaction]:
     """Return the transaction that passes each failpoint."""
 
     def complete(job):
-        with completing(
+        with atomic_job_transaction(
             CompletionState(),
             job,
             worker=WORKER,
@@ -128,13 +128,13 @@ def transactions() -> dict[str, Transaction]:
 
     def ended():
         job = claimed(now=after(-9))
-        marks.begin(job.key, "charge", worker=WORKER, using="default", now=after(-9))
+        marks.begin_effect(job.key, "charge", worker=WORKER, using="default", now=after(-9))
         send(report(job), now=after(-9))
         return []
 
     def command(**changes):
         days = {"deadline": after(300), "known_until": after(86_700)}
-        return prepared.Command(new_job(), "digest", **days, plain=True)._replace(**changes)
+        return prepared.EnqueueCommand(new_job(), "digest", **days, plain=True)._replace(**changes)
 
     def two_alike():
         ready(queue="both")
@@ -156,7 +156,7 @@ def transactions() -> dict[str, Transaction]:
     )
     release = Transaction(
         lambda: [claimed(), claimed()],
-        lambda _: release_unknown([], worker=WORKER, using="default", now=NOW),
+        lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW),
     )
     by_operator = {"actor": "me", "using": "default", "now": NOW}
     return {
@@ -182,7 +182,7 @@ def transactions() -> dict[str, Transaction]:
             one_to_replace, lambda job: keys.enqueue([job], using="default", now=NOW)
         ),
         "forget: keys deleted": Transaction(
-            one_to_forget, lambda _: retention.forget(using="default", now=NOW)
+            one_to_forget, lambda _: retention.prune_keys(using="default", now=NOW)
         ),
         "expire: rows written": sweep,
         "expire: history written": sweep,
@@ -214,20 +214,20 @@ def transactions() -> dict[str, Transaction]:
             ended, lambda _: prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)
         ),
         "operation: recorded": Transaction(
-            command, lambda given: prepared.carry_out(given, using="default", now=NOW)
+            command, lambda given: prepared.execute_command(given, using="default", now=NOW)
         ),
         "resolve: tombstone written": Transaction(
             command, lambda given: prepared.resolve(given, timeout=9.0, using="default", now=NOW)
         ),
         "prune: operations deleted": Transaction(
-            lambda: prepared.carry_out(command(), using="default", now=NOW) and None,
+            lambda: prepared.execute_command(command(), using="default", now=NOW) and None,
             lambda _: retention.prune_operations(using="default", now=after(99_999)),
         ),
         "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
         "unblock: latches opened": Transaction(a_running_parent, send),
         "unblock: children freed": Transaction(a_running_parent, send),
         "announce: latches written": Transaction(
-            lambda: child_of(claimed().job_id), lambda _: Sweeper().sweep(using="default", now=NOW)
+            lambda: child_of(claimed().job_id), lambda _: LatchSweeper().sweep(using="default", now=NOW)
         ),
         "react: jobs written": Transaction(
             lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
@@ -238,7 +238,7 @@ def transactions() -> dict[str, Transaction]:
         ),
         "receive: row written": Transaction(lambda: received_id("payments", "m1"), receive),
         "schedule: jobs written": Transaction(
-            one_occurrence, lambda move: schedules.apply([move], using="default")
+            one_occurrence, lambda move: schedules.apply_updates([move], using="default")
         ),
         "schedule: row changed": Transaction(
             one_occurrence, lambda move: set_paused(move.before, True, actor="ana", using="default")

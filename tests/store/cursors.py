@@ -10,7 +10,7 @@ from django.db.backends.utils import CursorWrapper
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.factories import WORKER, claim
 
 
@@ -36,5 +36,7 @@ def execute(queue):
     """Claim a queue's jobs, run their handlers in this thread, and demand that they succeed."""
     for job in claim(queue, 10, worker=WORKER, lease=600, using="default"):
         switch = StopSwitch(lease_ends=math.inf, clock=float)
-        report = Execution(job, Handler.of(job.name), Host(WORKER, "default"), switch, 0.0).run()
+        report = Execution(
+            job, ResolvedHandler.for_name(job.name), WorkerHost(WORKER, "default"), switch, 0.0
+        ).run()
         assert isinstance(report.outcome, Succeeded), report.outcome

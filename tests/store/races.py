@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.database.locking import has_row_locks
@@ -142,8 +142,8 @@ def _ask(sql: str) -> Any:
         return cursor.fetchone()[0]
 
 
-def send_until_answered(report: Report, **options: Any) -> Verdict:
+def send_until_answered(report: Report, **options: Any) -> SettleVerdict:
     """Settle a report as a worker does: again and again while its row is locked."""
-    while (verdict := send(report, **options)[0]) is Verdict.LOCKED:
+    while (verdict := send(report, **options)[0]) is SettleVerdict.LOCKED:
         pass
     return verdict

@@ -17,9 +17,9 @@ from django_backwave import JobState, job
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock
-from django_backwave.store.settle.atomic import CompletionState, completing
+from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle
-from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.app.models import Entry
 from tests.factories import GRACE, WORKER, report, second_connection
 from tests.store.latches.handlers import render, step
@@ -66,8 +66,8 @@ class TestEnqueue:
         with costs(postgres=1, mysql=1, sqlite=1):
             result = step.using(expires=0.000_001 + 86_400).enqueue()
 
-        expires_at = clock.after(Job.objects.get().expires_at, 0)
-        assert expires_at - clock.after(result.enqueued_at, 0) == timedelta(days=1, microseconds=1)
+        expires_at = clock.add_seconds(Job.objects.get().expires_at, 0)
+        assert expires_at - clock.add_seconds(result.enqueued_at, 0) == timedelta(days=1, microseconds=1)
 
     def test_with_tags(self):
         with costs(postgres=1, mysql=2, sqlite=2):
@@ -123,7 +123,7 @@ class TestEnqueue:
 
 
 def run_atomic(claimed):
-    with completing(
+    with atomic_job_transaction(
         CompletionState(), claimed, worker=WORKER, report=lambda: report(claimed), using="default"
     ):
         entry = Entry.objects.get()
@@ -148,7 +148,7 @@ def test_the_end_of_a_link_of_a_chain():
     second = one(first)
     third = one(second)
     with second_connection() as own:
-        own_connection(own, lease=60)
+        configure_worker_connection(own, lease=60)
 
         def finish(claimed):
             settle([report(claimed)], worker=WORKER, unroutable_grace=GRACE, using=own)

@@ -14,7 +14,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.states import WAITING
 from django_backwave.store.database import clock
-from django_backwave.store.reads.drain import left_undone
+from django_backwave.store.reads.drain import find_undone_job
 from tests.factories import FAILED, claimed, ready, report, send
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -24,7 +24,7 @@ NAME = "shop.send_receipt"
 
 def left(serves=bool, **changes):
     values = {"names": [NAME], "unable": (), "closed": ()} | changes
-    return left_undone(serves, **values, using="default")
+    return find_undone_job(serves, **values, using="default")
 
 
 def ended(outcome):
@@ -66,7 +66,7 @@ def test_a_paused_job_does_not_count(pause):
 
 @pytest.mark.parametrize("row", [{}, {"state": WAITING, "lane": "crm"}])
 def test_a_due_job_that_the_worker_left_unclaimed_counts(row):
-    ready(now=None, run_after=clock.after(clock.read("default"), 3600), **row)
+    ready(now=None, run_after=clock.add_seconds(clock.read("default"), 3600), **row)
     ready(now=None, state=WAITING)
     assert left(unable=[NAME], closed=["default"]) is None
 

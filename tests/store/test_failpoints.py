@@ -37,7 +37,7 @@ def prepared(point):
 
 
 def test_each_point_has_its_transaction():
-    assert sorted(transactions()) == sorted(failpoint.POINTS)
+    assert sorted(transactions()) == sorted(failpoint.IN_TRANSACTION_POINTS)
 
 
 def test_a_point_that_does_not_exist_cannot_be_armed():
@@ -45,7 +45,7 @@ def test_a_point_that_does_not_exist_cannot_be_armed():
         failpoint.arm("nowhere", bool)
 
 
-@pytest.mark.parametrize("point", failpoint.POINTS)
+@pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
 def test_an_exception_between_two_writes_takes_all_back(point):
     """G5."""
     transaction, given = prepared(point)
@@ -69,7 +69,7 @@ def test_an_exception_between_two_writes_takes_all_back(point):
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.extra_on("sqlite", "mysql")  # the quick tests break the same transactions on every database
-@pytest.mark.parametrize("point", failpoint.POINTS)
+@pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
 def test_a_death_between_two_writes_takes_all_back(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
     transaction, given = prepared(point)

@@ -6,11 +6,11 @@ import pytest
 from django.db import transaction
 
 from django_backwave.core.outcome import Cancelled, Released, Snoozed, Unroutable
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.running.heartbeat import renew
@@ -43,7 +43,7 @@ def settling(outcome):
     """Return a write that reports an outcome, and says whether it was refused."""
 
     def write(job, worker, now):
-        return send(report(job, outcome), worker=worker, now=now) == [Verdict.STALE]
+        return send(report(job, outcome), worker=worker, now=now) == [SettleVerdict.STALE]
 
     return write
 
@@ -145,7 +145,7 @@ def test_release_of_unknown_passes_the_fence():
     claimed(worker=STRANGER)
     before = contents()
 
-    assert release_unknown([], worker=WORKER, using="default", now=NOW) == []
+    assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == []
     assert contents() == before
 
 
@@ -156,7 +156,7 @@ def test_the_real_clock_fences():
     renewals = renew({job.key: None for job in (live, dead)}, worker=WORKER, lease=60, using="default")
 
     assert renewals == {live.key: Renewal.RENEWED, dead.key: Renewal.LOST}
-    assert send(report(live), report(dead), now=None) == [Verdict.APPLIED, Verdict.STALE]
+    assert send(report(live), report(dead), now=None) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
     [swept] = expire(jitter=float, using="default")
     assert swept.key == dead.key
 
@@ -171,7 +171,7 @@ def test_attempt_never_falls_over_requeue():
     assert new.attempt == old.attempt + 1
     for write in WRITES.values():
         assert_refused(write, old)
-    assert send(report(new)) == [Verdict.APPLIED]
+    assert send(report(new)) == [SettleVerdict.APPLIED]
     assert outcomes(old) == [(1, "failed"), (2, "succeeded")]
 
 
@@ -179,7 +179,7 @@ def test_settle_before_sweep():
     """G4: a lease that was settled in time is nothing for the sweep, however late that comes."""
     job = lapsed()
 
-    assert send(report(job), now=after(-1)) == [Verdict.APPLIED]
+    assert send(report(job), now=after(-1)) == [SettleVerdict.APPLIED]
     assert expire(jitter=float, using="default", now=after(9)) == []
     assert outcomes(job) == [(1, "succeeded")]
 
@@ -189,7 +189,7 @@ def test_sweep_before_settle():
     job = lapsed()
 
     assert [lease.key for lease in expire(jitter=float, using="default", now=NOW)] == [job.key]
-    assert send(report(job), now=after(-1)) == [Verdict.STALE]
+    assert send(report(job), now=after(-1)) == [SettleVerdict.STALE]
     assert outcomes(job) == [(1, "abandoned")]
 
 
@@ -209,7 +209,7 @@ def test_sweep_and_settle_race():
 
     swept = {key for keys in sweeps for key in keys}
     for job, verdict in zip(jobs, verdicts, strict=True):
-        applied = verdict is Verdict.APPLIED
+        applied = verdict is SettleVerdict.APPLIED
         assert (job.key in swept) is not applied
         assert row(job).state == (JobState.SUCCEEDED if applied else JobState.READY)
         assert outcomes(job) == [(1, "succeeded" if applied else "abandoned")]
@@ -224,10 +224,10 @@ def test_settle_while_a_sweep_is_open(commits):
     with second_connection() as other, transaction.atomic(using=other):
         assert expire(jitter=float, using=other, now=NOW)
 
-        assert send(report(job), now=after(-1)) == [Verdict.LOCKED]
+        assert send(report(job), now=after(-1)) == [SettleVerdict.LOCKED]
         transaction.set_rollback(not commits, using=other)
 
-    expected = Verdict.STALE if commits else Verdict.APPLIED
+    expected = SettleVerdict.STALE if commits else SettleVerdict.APPLIED
     assert send(report(job), now=after(-1)) == [expected]
 
 
@@ -237,7 +237,7 @@ def test_sweep_while_a_settle_is_open():
     needs_row_locks()
     job = lapsed()
     with second_connection() as other, transaction.atomic(using=other):
-        assert send(report(job), now=after(-1), using=other) == [Verdict.APPLIED]
+        assert send(report(job), now=after(-1), using=other) == [SettleVerdict.APPLIED]
 
         assert expire(jitter=float, using="default", now=NOW) == []
 
@@ -254,7 +254,7 @@ def test_two_settles_of_one_outcome_race():
 
         verdicts = together(*[lambda job=job: send_until_answered(report(job))] * 2)
 
-        assert sorted(verdicts, key=str) == [Verdict.APPLIED, Verdict.STALE]
+        assert sorted(verdicts, key=str) == [SettleVerdict.APPLIED, SettleVerdict.STALE]
         assert len(attempts(job)) == 1
 
 
@@ -269,10 +269,10 @@ def test_a_batch_of_live_stale_and_locked_rows():
     with locked(stuck):
         verdicts = send(*reports)
 
-    stale = Verdict.STALE
-    assert verdicts == [stale, Verdict.APPLIED, stale, Verdict.LOCKED, stale]
+    stale = SettleVerdict.STALE
+    assert verdicts == [stale, SettleVerdict.APPLIED, stale, SettleVerdict.LOCKED, stale]
     assert [len(attempts(job)) for job in (dead, live, old, stuck, foreign)] == [0, 1, 0, 0, 0]
-    assert send(report(stuck)) == [Verdict.APPLIED]
+    assert send(report(stuck)) == [SettleVerdict.APPLIED]
 
 
 @committing
@@ -281,8 +281,8 @@ def test_a_locked_row_whose_lease_ends_is_stale():
     job = claimed()
 
     with locked(job):
-        assert send(report(job)) == [Verdict.LOCKED]
-        assert send(report(job), now=after(LEASE)) == [Verdict.STALE]
+        assert send(report(job)) == [SettleVerdict.LOCKED]
+        assert send(report(job), now=after(LEASE)) == [SettleVerdict.STALE]
 
 
 @committing
@@ -305,10 +305,10 @@ def test_a_locked_row_stays_with_a_release():
     free, stuck = claimed(), claimed()
 
     with locked(stuck):
-        first = release_unknown([], worker=WORKER, using="default", now=NOW)
+        first = release_unknown_leases([], worker=WORKER, using="default", now=NOW)
 
     assert first == [free.key]
-    assert release_unknown([], worker=WORKER, using="default", now=NOW) == [stuck.key]
+    assert release_unknown_leases([], worker=WORKER, using="default", now=NOW) == [stuck.key]
 
 
 def test_one_job_and_two_attempts_in_a_batch():
@@ -319,6 +319,6 @@ def test_one_job_and_two_attempts_in_a_batch():
 
     verdicts = send(report(old, FAILED), report(new))
 
-    assert verdicts == [Verdict.STALE, Verdict.APPLIED]
+    assert verdicts == [SettleVerdict.STALE, SettleVerdict.APPLIED]
     assert AttemptKey(old.job_id, 2) == new.key
     assert outcomes(old) == [(1, "abandoned"), (2, "succeeded")]

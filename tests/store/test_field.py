@@ -20,7 +20,7 @@ from django_backwave.models.fields import (
     JSONTextField,
     decode_json,
     encode_json,
-    for_users,
+    to_project_datetime,
     to_utc,
 )
 from tests.factories import NOW, ready
@@ -197,10 +197,10 @@ def test_users_see_djangos_custom(settings):
     """Without USE_TZ users see naive local time, and with it aware instants in UTC."""
     settings.TIME_ZONE = "Asia/Karachi"
     settings.USE_TZ = False
-    assert for_users(NOW) == datetime(2026, 3, 1, 17)
+    assert to_project_datetime(NOW) == datetime(2026, 3, 1, 17)
     assert to_utc(datetime(2026, 3, 1, 17)) == NOW
     settings.USE_TZ = True
-    assert for_users(NOW) is NOW
+    assert to_project_datetime(NOW) is NOW
 
 
 @pytest.mark.parametrize("given", ["2026-03-01T12:00:00Z", "2026-03-01 17:00:00+05:00"])

@@ -8,18 +8,18 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
 from django_backwave.store import engines, fence
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.postgres.complete import _complete_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.running import heartbeat
-from django_backwave.store.settle.settle import complete
+from django_backwave.store.settle.settle import complete_atomic_job
 from tests.factories import (
     LEASE,
     NOW,
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 
 def settles(job: Claimed, worker: str) -> bool:
-    return send(report(job), worker=worker) == [Verdict.APPLIED]
+    return send(report(job), worker=worker) == [SettleVerdict.APPLIED]
 
 
 def renews(job: Claimed, worker: str) -> bool:
@@ -45,15 +45,15 @@ def renews(job: Claimed, worker: str) -> bool:
 
 
 def completes(job: Claimed, worker: str) -> bool:
-    return complete(report(job), worker=worker, using="default", now=NOW)
+    return complete_atomic_job(report(job), worker=worker, using="default", now=NOW)
 
 
 def may_write(job: Claimed, worker: str) -> bool:
-    return fence.held([job.job_id], job.attempt, worker, using="default", now=NOW).exists()
+    return fence.held_leases([job.job_id], job.attempt, worker, using="default", now=NOW).exists()
 
 
 def seems_held(job: Claimed, worker: str) -> bool:
-    return job.key in fence.still_held([job.key], worker, using="default", now=NOW)
+    return job.key in fence.find_still_held([job.key], worker, using="default", now=NOW)
 
 
 Write = Callable[[Claimed, str], bool]
@@ -219,7 +219,7 @@ def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, broken):
 
     def hands_back(job, worker):
         before = contents()
-        release_unknown([], worker=worker, using="default", now=NOW)
+        release_unknown_leases([], worker=worker, using="default", now=NOW)
         return contents() != before
 
     with expect(failure=broken):

@@ -14,11 +14,11 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.claim.claim import scan
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.common.claim_types import ClaimRequest
-from django_backwave.store.maintenance.expire import expire, expire_dead, expire_waiting
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker, expire_waiting
 from django_backwave.store.maintenance.retention import prune
-from django_backwave.store.maintenance.sweep_precheck import with_work
+from django_backwave.store.maintenance.sweep_precheck import find_pending_work
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, report, send
@@ -90,7 +90,7 @@ def plan(sql, params):
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SHOW plan_cache_mode")
         if cursor.fetchone() == ("force_generic_plan",) and isinstance(params, dict):  # by plans.fetch
-            statement = plan_cache._statement("tried", sql)
+            statement = plan_cache._build_prepared_statement("tried", sql)
             cursor.execute(statement.prepare)
             sql, params = statement.execute, [params[name] for name in statement.parameters]
         cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
@@ -173,7 +173,7 @@ class TestPostgres:
 
     def test_the_question_before_a_sweep(self):
         """It reads the first entry of each small index."""
-        [statement] = statements(with_work, FINDERS)
+        [statement] = statements(find_pending_work, FINDERS)
 
         root = plan(*statement)
 
@@ -214,7 +214,7 @@ class TestPostgres:
 
     def test_a_release_and_the_end_of_a_dead_worker(self):
         """Of what one worker holds, however much is kept; its own connections sort nothing."""
-        for call, given in ((release_unknown, [[]]), (expire_dead, [])):
+        for call, given in ((release_unknown_leases, [[]]), (expire_dead_worker, [])):
             options = {"worker": "nobody"} if given else {"ordered": True, "jitter": float}
             select, *_ = statements(call, *(given or ["nobody"]), **options)
 
@@ -286,7 +286,7 @@ class TestSqlite:
 def test_the_question_before_a_sweep_uses_an_index_for_each_part():
     for _ in range(100):
         ready(state=JobState.SUCCEEDED, finished_at=NOW, expires_at=NOW)
-    [(sql, params)] = statements(with_work, FINDERS)
+    [(sql, params)] = statements(find_pending_work, FINDERS)
 
     with connection.cursor() as cursor:
         cursor.execute(f"EXPLAIN {'QUERY PLAN' * (connection.vendor == 'sqlite')} {sql}", params)

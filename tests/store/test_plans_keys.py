@@ -10,7 +10,7 @@ from django.db import connection
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
-from django_backwave.store.enqueue.prepared import Command, carry_out
+from django_backwave.store.enqueue.prepared import EnqueueCommand, execute_command
 from django_backwave.store.enqueue.unique import existing_jobs
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
@@ -105,9 +105,9 @@ class TestPostgres:
         assert_quick(lambda: enqueue(key="another"), KEY)
 
     def test_a_prepared_enqueue_that_was_carried_out_asks_its_key_alone(self):
-        command = Command(keyed("prepared"), "the work", after(300), after(600))
-        carry_out(command, using="default", now=NOW)
-        assert_quick(lambda: carry_out(command, using="default", now=NOW), KEY)
+        command = EnqueueCommand(keyed("prepared"), "the work", after(300), after(600))
+        execute_command(command, using="default", now=NOW)
+        assert_quick(lambda: execute_command(command, using="default", now=NOW), KEY)
 
     def test_an_enqueue_reads_none_of_the_generations_that_have_ended(self):
         """One per minute, kept for a week."""
@@ -138,8 +138,8 @@ class TestPostgres:
         cancel([job_id], using="default", now=NOW)
         prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(9))
         calls = [
-            lambda: retention.forget(using="default", now=after(9)),
-            lambda: retention.forget(using="default", now=after(9), limit=10),
+            lambda: retention.prune_keys(using="default", now=after(9)),
+            lambda: retention.prune_keys(using="default", now=after(9), limit=10),
         ]
         for call in calls:
             assert_quick(call, "backwave_key_forget")
@@ -152,7 +152,7 @@ class TestPostgres:
     def test_pruning_notes_how_it_ended(self):
         job_id = land().job_id
         cancel([job_id], using="default", now=NOW)
-        assert_quick(lambda: existing_jobs.remember_outcomes([job_id], using="default"), KEY, JOB)
+        assert_quick(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
 
     @pytest.mark.extra
     def test_a_key_that_fills_the_table_is_not_looked_for_row_by_row(self):
@@ -175,8 +175,8 @@ def test_sqlite_plans():
     job_id = land().job_id
     for sql, params in [
         *statements(enqueue),
-        *statements(lambda: retention.forget(using="default", now=NOW)),
-        *statements(lambda: existing_jobs.remember_outcomes([job_id], using="default")),
+        *statements(lambda: retention.prune_keys(using="default", now=NOW)),
+        *statements(lambda: existing_jobs.record_final_states([job_id], using="default")),
     ]:
         if sql.startswith("INSERT"):
             continue

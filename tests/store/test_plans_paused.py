@@ -46,10 +46,10 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
 
     for statement in calls:
         root = plan(*statement)
-        assert buffers(root) < 2 * paused_names.WINDOW + 200
+        assert buffers(root) < 2 * paused_names.WINDOW_SIZE + 200
         for node in nodes(root):
-            assert node["Actual Rows"] <= paused_names.WINDOW
-            assert node.get("Rows Removed by Filter", 0) <= paused_names.WINDOW
+            assert node["Actual Rows"] <= paused_names.WINDOW_SIZE
+            assert node.get("Rows Removed by Filter", 0) <= paused_names.WINDOW_SIZE
         assert_indexed(root)
     assert_indexed(plan(*calls[-1]), "backwave_claim")
 
@@ -61,6 +61,6 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
         looks, taken, start_after = looks + 1, found.jobs, found.start_after
         assert taken or start_after != before
     assert [job.name for job in taken] == ["other"]
-    assert looks == 100_000 // paused_names.WINDOW + 1
+    assert looks == 100_000 // paused_names.WINDOW_SIZE + 1
     deep = statements(claim, request(start_after), worker=WORKER)
     assert sum(buffers(plan(*statement)) for statement in deep) < 100, "the next look is cheap"

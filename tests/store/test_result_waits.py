@@ -15,13 +15,13 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store import result_waits
 from django_backwave.store.claim.claim import claim
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.common.claim_types import ClaimRequest
-from django_backwave.store.database.notify import ENDED, Subscription
-from django_backwave.store.maintenance.expire import expire, expire_dead, expire_waiting
+from django_backwave.store.database.notify import JOB_ENDED_CHANNEL, Subscription
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker, expire_waiting
 from django_backwave.store.operate import actions
-from django_backwave.store.result_waits import MOST_LISTENERS, EndListener, mark
-from django_backwave.store.settle.atomic import CompletionState, completing
+from django_backwave.store.result_waits import MAX_LISTENERS, EndListener, mark_awaited
+from django_backwave.store.settle.atomic import CompletionState, atomic_job_transaction
 from django_backwave.store.settle.settle import settle_and_claim
 from tests.factories import (
     FAILED,
@@ -52,14 +52,14 @@ class Listening:
     """Hears of the ends that are told while a test runs."""
 
     def __init__(self, alias):
-        self._subscription = Subscription(alias, channels=[ENDED])
+        self._subscription = Subscription(alias, channels=[JOB_ENDED_CHANNEL])
 
-    def heard(self):
+    def read_payloads(self):
         """Return the ids so far: a last word is sent, and waited for, after which nothing can come."""
         with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_notify(%s, %s)", [ENDED, END])
+            cursor.execute("SELECT pg_notify(%s, %s)", [JOB_ENDED_CHANNEL, END])
         words = set()
-        wait_until(lambda: END in words or words.update(self._subscription.heard()))
+        wait_until(lambda: END in words or words.update(self._subscription.read_payloads()))
         return words - {END}
 
 
@@ -71,7 +71,7 @@ def listening():
 
 def wanted(job):
     """Return a job once somebody waits for it."""
-    assert mark(getattr(job, "job_id", None) or job.pk, using="default")
+    assert mark_awaited(getattr(job, "job_id", None) or job.pk, using="default")
     return job
 
 
@@ -91,7 +91,9 @@ def succeeded(job):
 
 def completed(job):
     final = report(job, Succeeded("1"))
-    with completing(CompletionState(), job, worker=WORKER, report=lambda: final, using="default", now=NOW):
+    with atomic_job_transaction(
+        CompletionState(), job, worker=WORKER, report=lambda: final, using="default", now=NOW
+    ):
         pass
 
 
@@ -127,11 +129,11 @@ ENDS = {
     "lost lease of the last try": (lambda: lapsed(max_attempts=1), swept),
     "dead worker of the last try": (
         lambda: claimed(max_attempts=1),
-        lambda _: expire_dead(WORKER, ordered=False, jitter=float, using="default", now=NOW),
+        lambda _: expire_dead_worker(WORKER, ordered=False, jitter=float, using="default", now=NOW),
     ),
     "cancel of a job that was handed back": (
         cancelled_while_running,
-        lambda _: release_unknown([], worker=WORKER, using="default", now=NOW),
+        lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW),
     ),
 }
 
@@ -146,7 +148,7 @@ GOES_ON = {
     ),
     "lost lease": (lapsed, swept),
     "request to cancel": (claimed, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),
-    "hand-back": (claimed, lambda _: release_unknown([], worker=WORKER, using="default", now=NOW)),
+    "hand-back": (claimed, lambda _: release_unknown_leases([], worker=WORKER, using="default", now=NOW)),
     "stale success": (lapsed, succeeded),
 }
 
@@ -160,7 +162,7 @@ class TestWhatIsTold:
         job = wanted(make())
         end(job)
         assert Job.objects.get().job_state.is_terminal
-        assert listening.heard() == {ident(job)}
+        assert listening.read_payloads() == {ident(job)}
         assert Job.objects.get().awaited is False
 
     @pytest.mark.parametrize("way", ENDS)
@@ -170,7 +172,7 @@ class TestWhatIsTold:
         Job.objects.update(awaited=None)
         end(job)
         assert Job.objects.get().job_state.is_terminal
-        assert listening.heard() == set()
+        assert listening.read_payloads() == set()
         assert Job.objects.get().awaited is None
 
     @pytest.mark.parametrize("way", GOES_ON)
@@ -180,7 +182,7 @@ class TestWhatIsTold:
         job = wanted(make())
         event(job)
         assert not Job.objects.get().job_state.is_terminal
-        assert listening.heard() == set()
+        assert listening.read_payloads() == set()
         assert Job.objects.get().awaited is True
 
     def test_only_those_of_a_batch_for_which_somebody_waits(self, listening):
@@ -188,14 +190,14 @@ class TestWhatIsTold:
         wanted(jobs[1])
         wanted(jobs[3])
         send(report(jobs[0]), report(jobs[1]), report(jobs[2], FAILED), report(jobs[3], FAILED))
-        assert listening.heard() == {ident(jobs[1])}
+        assert listening.read_payloads() == {ident(jobs[1])}
 
     def test_nothing_of_what_is_rolled_back(self, listening):
         job = wanted(ready())
         with transaction.atomic():
             actions.cancel([job.pk], using="default", now=NOW)
             transaction.set_rollback(True)
-        assert listening.heard() == set()
+        assert listening.read_payloads() == set()
         assert row(job).awaited is True
 
 
@@ -223,32 +225,32 @@ def test_every_end_is_one_with_the_mark_as_well(way):
 class TestMark:
     def test_an_unfinished_job_is_marked_once_and_for_all(self):
         job = ready()
-        assert mark(job.pk, using="default")
-        assert mark(job.pk, using="default")
+        assert mark_awaited(job.pk, using="default")
+        assert mark_awaited(job.pk, using="default")
         assert row(job).awaited is True
 
     def test_what_has_ended_is_left_alone(self):
         job = claimed()
         send(report(job))
         before = row(job).awaited
-        assert not mark(job.job_id, using="default")
+        assert not mark_awaited(job.job_id, using="default")
         assert row(job).awaited is before is None
 
     def test_what_is_gone(self):
-        assert not mark(new_id(), using="default")
+        assert not mark_awaited(new_id(), using="default")
 
     @pytest.mark.only_on("postgres", "mysql")
     def test_it_waits_for_nobody(self):
         """A row that somebody else has locked is not marked, and the wait goes on by looking."""
         job = ready()
         with locked(job):
-            assert not mark(job.pk, using="default")
+            assert not mark_awaited(job.pk, using="default")
         assert row(job).awaited is None
 
     def test_it_disturbs_no_attempt(self):
         """The fence compares other columns."""
         job = claimed()
-        assert mark(job.job_id, using="default")
+        assert mark_awaited(job.job_id, using="default")
         send(report(job, Succeeded("1")))
         assert row(job).job_state is JobState.SUCCEEDED
 
@@ -268,7 +270,7 @@ def connections_that_listen():
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE %s",
-            [f"LISTEN {ENDED}%"],
+            [f"LISTEN {JOB_ENDED_CHANNEL}%"],
         )
         return cursor.fetchone()[0]
 
@@ -277,17 +279,17 @@ def connections_that_listen():
 class TestEars:
     def test_it_hears_of_its_job_and_of_no_other(self):
         with ears() as held:
-            held.append(ear := EndListener.lent("default"))
+            held.append(ear := EndListener.try_open("default"))
             mine, other = wanted(claimed()), wanted(claimed())
             send(report(other))
-            wait_until(lambda: not ear.hears_of(mine.job_id))
+            wait_until(lambda: not ear.has_received_end(mine.job_id))
             send(report(mine))
             ear.wait_for(mine.job_id, 20)  # what was not for it is behind it
 
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with ears() as held:
-            held.append(ear := EndListener.lent("default"))
+            held.append(ear := EndListener.try_open("default"))
             other = wanted(claimed())
             send(report(other))
             began = threading.Event()
@@ -298,13 +300,13 @@ class TestEars:
     def test_there_are_so_many_and_no_more(self):
         """The others look from time to time; what is closed makes room."""
         with ears() as held:
-            held += [EndListener.lent("default") for _ in range(MOST_LISTENERS)]
-            assert EndListener.lent("default") is None
+            held += [EndListener.try_open("default") for _ in range(MAX_LISTENERS)]
+            assert EndListener.try_open("default") is None
             held[0].close()
             held[0].close()  # as often as you like
-            held.append(EndListener.lent("default"))
+            held.append(EndListener.try_open("default"))
             assert held[-1] is not None
-            assert EndListener.lent("default") is None
+            assert EndListener.try_open("default") is None
         wait_until(lambda: connections_that_listen() == 0)
 
     def test_one_that_cannot_connect_takes_no_room(self, monkeypatch):
@@ -312,18 +314,18 @@ class TestEars:
             raise OSError("no route to host")
 
         monkeypatch.setattr(result_waits.notify, "Subscription", refuse)
-        for _ in range(MOST_LISTENERS + 1):
+        for _ in range(MAX_LISTENERS + 1):
             with pytest.raises(OSError, match="no route"):
-                EndListener.lent("default")
+                EndListener.try_open("default")
         monkeypatch.undo()
         with ears() as held:
-            held.append(EndListener.lent("default"))
+            held.append(EndListener.try_open("default"))
             assert held[0] is not None
 
     def test_it_is_no_connection_of_this_thread(self):
         """The thread's own can be closed, and a pool is left alone."""
         with ears() as held:
-            held.append(ear := EndListener.lent("default"))
+            held.append(ear := EndListener.try_open("default"))
             job = wanted(claimed())
             connection.close()
             send(report(job))

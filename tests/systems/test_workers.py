@@ -12,7 +12,7 @@ from django.db import connection
 from shop import jobs
 from shop.models import Entry
 
-from django_backwave.store.database.unresponsive import socket_of
+from django_backwave.store.database.unresponsive import duplicate_socket
 from tests.databases import chosen
 from tests.processes import wait_until
 from tests.systems.support import ended, error_of, wait_for_end
@@ -148,7 +148,7 @@ def test_the_socket_of_a_connection_is_found(db):
     """Without it, the connection to a silent server is never cut."""
     connection.ensure_connection()
 
-    with socket_of(connection.connection) as found:
+    with duplicate_socket(connection.connection) as found:
         assert found.getpeername()[1] == connection.connection.info.port
 
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from django_backwave.system.windows_subprocesses import Life, Programs
+from django_backwave.system.windows_subprocesses import ProcessWatch, RunnerSubprocesses
 from tests.processes import PATIENCE
 
 KEYBOARD = Path(__file__).with_name("keyboard.py")
@@ -21,7 +21,7 @@ class Console:
         ctypes.windll.kernel32.SetConsoleCtrlHandler(None, False)
         flags = subprocess.CREATE_NO_WINDOW
         self.first = subprocess.Popen(line, stdin=subprocess.DEVNULL, creationflags=flags, **options)
-        self._all = Programs(self.first.pid)
+        self._all = RunnerSubprocesses(self.first.pid)
 
     def press(self, key: str) -> None:
         """Only a process of that console can do it, and we would have to leave ours."""
@@ -36,7 +36,7 @@ class Console:
         self._all.close()
 
 
-class Process(Life):
+class Process(ProcessWatch):
     """A process that need not be our child."""
 
     def __init__(self, pid: int) -> None:

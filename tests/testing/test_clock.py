@@ -54,7 +54,7 @@ class TestTheClock:
     def test_it_can_be_moved_before_anybody_has_asked(self) -> None:
         with virtual_clock() as clock:
             clock.advance(days=1)
-            assert clock.now > store_clock._local() + timedelta(hours=23)
+            assert clock.now > store_clock._host_now() + timedelta(hours=23)
 
     def test_every_way_to_enqueue_goes_by_it(self, clock: Clock) -> None:
         result = note.enqueue(1)

@@ -89,7 +89,7 @@ def test_only_a_count_of_many_dead_jobs_is_kept_for_long(client, monkeypatch, ma
         monkeypatch.setattr(health.clock, "monotonic", lambda: seconds)
         return client.get(f"{HEALTH}?max_dead=0", headers=BEARER).status_code
 
-    monkeypatch.setattr(health, "MANY_DEAD", many)
+    monkeypatch.setattr(health, "SLOW_DEAD_COUNT", many)
     serve()
     job = dead()
     assert code(0) == 503
@@ -148,7 +148,7 @@ def test_a_total_falls_neither_by_a_prune_nor_by_a_failover():
 
 
 def test_too_many_dead_jobs_give_no_number_rather_than_a_wrong_one(monkeypatch, client):
-    monkeypatch.setattr(health, "MOST", 1)
+    monkeypatch.setattr(health, "MAX_COUNT", 1)
     serve(), dead(), dead()
     assert not [key for key in scrape() if "dead_lettered" in key]
     assert "too many" in client.get(f"{HEALTH}?max_dead=5", headers=BEARER).text
@@ -247,7 +247,7 @@ def tag(job):
 )
 def test_progress_tells_the_state_and_no_secret(client, kind, state, percent):
     job = secretive(kind)
-    answer = client.get(progress.address(job.pk)).json()
+    answer = client.get(progress.progress_url(job.pk)).json()
     assert (answer["state"], answer["percent"], answer["finished"]) == (
         state,
         percent,
@@ -265,7 +265,7 @@ def test_progress_needs_a_fresh_signed_address(client, monkeypatch):
     address = re.search('data-url="(.*?)"', html)[1]
     assert client.get(address).json()["message"] == "<b>"
     assert client.get(f"/backwave/progress/{job_id}").status_code == 403
-    monkeypatch.setattr(progress, "VALID_FOR", -1)
+    monkeypatch.setattr(progress, "URL_MAX_AGE", -1)
     assert client.get(address).status_code == 403
 
 

@@ -147,11 +147,11 @@ async def fail() -> None:
 @job(takes_context=True)
 async def break_the_slot(context: JobContext, folder: str) -> None:
     """Wait for the file `go`, then break what the worker does after a handler."""
-    from django_backwave.worker.database.reset import Hygiene
+    from django_backwave.worker.database.reset import ConnectionReset
 
     append(f"{folder}/journal", f"started {context.attempt}")
     await sync_to_async(wait_until)(Path(f"{folder}/go").exists)
-    Hygiene.after = None  # type: ignore[method-assign, assignment]
+    ConnectionReset.after_job = None  # type: ignore[method-assign, assignment]
 
 
 @job(takes_context=True)

@@ -3,4 +3,4 @@
 from django_backwave.alerts import add_on as alerts
 from django_backwave.worker import tally_writer
 
-alerts.FIRST = alerts.EVERY = tally_writer.WRITE_EVERY = 1.0
+alerts.FIRST_POLL_SECONDS = alerts.POLL_INTERVAL_SECONDS = tally_writer.WRITE_INTERVAL_SECONDS = 1.0

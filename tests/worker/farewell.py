@@ -14,9 +14,9 @@ from django_backwave.worker.processes import termination
 from tests.processes import append
 
 if "BACKWAVE_TEST_LINGERS" in os.environ:
-    termination.EXIT_GRACE = 0.3
+    termination.EXIT_GRACE_SECONDS = 0.3
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "endlessly":
-    termination.EXIT_GRACE = 600.0
+    termination.EXIT_GRACE_SECONDS = 600.0
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "thread":
     threading.Thread(target=threading.Event().wait).start()
 
@@ -29,7 +29,7 @@ class Stubborn:
 
 
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
-    termination.EXIT_GRACE = 1.0
+    termination.EXIT_GRACE_SECONDS = 1.0
     threading.stubborn = Stubborn()
 
 

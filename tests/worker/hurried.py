@@ -5,5 +5,5 @@ That is a handler that keeps the database to itself, and a server that does not 
 
 from django_backwave.worker import watchdog
 
-watchdog.HELD_FOR = 1.5
-watchdog.SILENCE = 2.0
+watchdog.WRITE_LOCK_GRACE_SECONDS = 1.5
+watchdog.SILENCE_MARGIN_SECONDS = 2.0

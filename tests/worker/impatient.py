@@ -2,4 +2,4 @@
 
 from django_backwave.worker import listener
 
-listener.TEST_EVERY = 0.2
+listener.CONNECTION_CHECK_SECONDS = 0.2

@@ -2,7 +2,7 @@
 
 from django_backwave.features.schedules.scheduler import Scheduler, logger
 
-_round = Scheduler._round
+_round = Scheduler._poll_once
 
 
 def _round_and_say_so(scheduler, timetable):
@@ -11,4 +11,4 @@ def _round_and_say_so(scheduler, timetable):
     return rest
 
 
-Scheduler._round = _round_and_say_so
+Scheduler._poll_once = _round_and_say_so

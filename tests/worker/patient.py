@@ -8,5 +8,5 @@ import os
 from django_backwave.core.driver import driver, prefetch
 from tests.worker.settings import *  # noqa: F403
 
-prefetch.WITHIN = 10.0
-driver.HAND_BACK_AFTER = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))
+prefetch.START_WITHIN_SECONDS = 10.0
+driver.HAND_BACK_SECONDS = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))

@@ -44,13 +44,13 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
     TIME_ZONE = "America/New_York"
 
 # Nobody should have to wait for these in a test.
-maintenance_timer.CHORES[maintenance_timer.SWEEP] = maintenance_timer.CHORES[
+maintenance_timer.MAINTENANCE_TASKS[maintenance_timer.SWEEP] = maintenance_timer.MAINTENANCE_TASKS[
     maintenance_timer.SWEEP
 ]._replace(every=0.5)
-driver.BEAT_EVERY = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
+driver.MAX_HEARTBEAT_SECONDS = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
 driver.STOP_GRACE = float(os.environ.get("BACKWAVE_TEST_STOP_GRACE", driver.STOP_GRACE))
 held_attempts.TIMEOUT_GRACE = 0.7
-policy.UNROUTABLE_FIRST = 0.2
+policy.MIN_UNROUTABLE_DELAY = 0.2
 
 if os.environ.get("BACKWAVE_TEST_REAL_GRACES") != "yes":
     driver.FLUSH_GRACE = driver.END_GRACE = 5.0

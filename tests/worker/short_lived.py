@@ -2,4 +2,4 @@
 
 from django_backwave.worker.database import connections
 
-connections.LONGEST_LIFE = connections.KEEP_FOR = 0.3
+connections.MAX_AGE_SECONDS = connections.REPLACE_RETRY_SECONDS = 0.3

@@ -8,7 +8,7 @@ from django.db import connections
 
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
-from django_backwave.management.database_check import handlers_database
+from django_backwave.management.database_check import find_handler_database
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.worker.running.write_guard import writing_only_to
 from tests.app.models import Entry
@@ -68,14 +68,14 @@ def second():
 
 @pytest.mark.django_db(transaction=True)
 def test_two_aliases_for_one_database_are_found_out(second):
-    assert handlers_database("default", name="host:1:a") == "default"
-    assert handlers_database(second, name="host:1:a") == "default"
+    assert find_handler_database("default", name="host:1:a") == "default"
+    assert find_handler_database(second, name="host:1:a") == "default"
     assert not Worker.objects.exists()
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_two_databases_are_told_apart():
-    assert handlers_database("other", name="host:1:a") == "other"
+    assert find_handler_database("other", name="host:1:a") == "other"
     assert not Worker.objects.exists()
     assert not Worker.objects.using("other").exists()
 
@@ -89,7 +89,7 @@ def test_a_database_of_the_handlers_that_cannot_be_reached_is_told(second, setti
     settings.BACKWAVE = {"DATABASE": "other"}
     try:
         with pytest.raises(CommandError, match="Handlers use database 'other', which cannot be reached: "):
-            handlers_database(second, name="host:1:a")
+            find_handler_database(second, name="host:1:a")
     finally:
         connections["other"] = other
 

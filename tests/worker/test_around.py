@@ -11,12 +11,12 @@ import pytest
 from django_backwave import Stopped
 from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
-from django_backwave.client.hooks import around
+from django_backwave.client.hooks import around_hooks
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Cancelled, Failed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.client import hooks
 from tests.core.bench import claimed
 
@@ -35,7 +35,11 @@ def attempt(monkeypatch, settings):
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         job = claimed(name=NAME, headers=headers)
         execution = Execution(
-            job, Handler.of(job.name), Host("host:1:a", "default", around=around()), switch, claimed_at=0.0
+            job,
+            ResolvedHandler.for_name(job.name),
+            WorkerHost("host:1:a", "default", around=around_hooks()),
+            switch,
+            claimed_at=0.0,
         )
         hooks.LOG.clear()
         if told:

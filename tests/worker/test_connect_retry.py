@@ -16,7 +16,7 @@ from django_backwave.core import wait_polling as patience
 from django_backwave.exceptions import JobCancelled, JobFailed, WaitTimeout
 from django_backwave.models import Job
 from django_backwave.store import result_waits as awaited
-from django_backwave.store.database.notify import ENDED
+from django_backwave.store.database.notify import JOB_ENDED_CHANNEL
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import second_connection
 from tests.processes import PATIENCE, wait_until
@@ -36,7 +36,7 @@ def handle(job: Job) -> JobHandle:
 def ear_pids() -> set[int]:
     """Return the server's processes that serve somebody who listens for ends."""
     with connection.cursor() as cursor:
-        cursor.execute(EARS, [f"LISTEN {ENDED}%"])
+        cursor.execute(EARS, [f"LISTEN {JOB_ENDED_CHANNEL}%"])
         return {pid for (pid,) in cursor.fetchall()}
 
 
@@ -86,7 +86,7 @@ def _nobody_is_left():
         return {name for name in names if not name.startswith("asyncio")}
 
     wait_until(lambda: not left(), what=left)
-    assert awaited._free_listeners._value == awaited.MOST_LISTENERS
+    assert awaited._free_listeners._value == awaited.MAX_LISTENERS
 
 
 class TestOnEveryDatabase:
@@ -131,7 +131,7 @@ class TestNotification:
     @pytest.fixture(autouse=True)
     def _seldom(self, monkeypatch):
         """Whoever listens looks so seldom that what comes within a test's patience was told."""
-        monkeypatch.setattr(patience, "LISTENING", 10 * PATIENCE)
+        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
 
     @pytest.mark.sample
     def test_the_end_is_told_at_once(self, tmp_path):
@@ -209,7 +209,7 @@ class TestNotification:
 @on_postgres
 class TestWithoutNotification:
     def test_a_lost_notification_costs_time_and_no_more(self, tmp_path, monkeypatch):
-        monkeypatch.setattr(patience, "LISTENING", 0.2)
+        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 0.2)
         with worker():
             held = started(tmp_path / "held")
             with waiters(held.job) as [answer]:
@@ -221,8 +221,8 @@ class TestWithoutNotification:
     @pytest.mark.parametrize("way", ["thread", "coroutine"])
     def test_a_lost_connection_is_replaced(self, tmp_path, monkeypatch, way):
         """The wait goes on by looking, and listens again soon."""
-        monkeypatch.setattr(patience, "LISTENING", 10 * PATIENCE)
-        monkeypatch.setattr(patience, "RETRY_FIRST", 0.1)
+        monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * PATIENCE)
+        monkeypatch.setattr(patience, "FIRST_RETRY_SECONDS", 0.1)
 
         def lose_and_go(held: Held) -> None:
             wait_until(lambda: listens(held.job))
@@ -254,7 +254,7 @@ class TestWithoutNotification:
         assert Job.objects.get().awaited is None
 
     def test_who_finds_no_room_to_listen_looks(self, tmp_path, monkeypatch):
-        monkeypatch.setattr(awaited.EndListener, "lent", lambda _: None)
+        monkeypatch.setattr(awaited.EndListener, "try_open", lambda _: None)
         with worker():
             held = started(tmp_path / "held")
             with waiters(held.job) as [answer]:

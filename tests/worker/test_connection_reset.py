@@ -21,10 +21,10 @@ from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed
 from django_backwave.store.database import open_transactions
 from django_backwave.worker.database import connections as module
 from django_backwave.worker.database import outages, reset, session_changes
-from django_backwave.worker.database.sessions import own_connection
-from django_backwave.worker.running.coroutines import _Threads
+from django_backwave.worker.database.sessions import configure_worker_connection
+from django_backwave.worker.running.coroutines import _TrackingExecutor
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
@@ -53,8 +53,8 @@ class Thread:
         """Run a handler and return its outcome, once the thread is done with the cleaning up."""
         self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        job, host = claimed(name="handler"), Host("host:1:a", "default")
-        self._threads.submit(Execution(job, Handler.of(job.name), host, switch, claimed_at=0.0))
+        job, host = claimed(name="handler"), WorkerHost("host:1:a", "default")
+        self._threads.submit(Execution(job, ResolvedHandler.for_name(job.name), host, switch, claimed_at=0.0))
         return self._reports.get(timeout=PATIENCE).outcome
 
     def run(self, handler):
@@ -189,7 +189,7 @@ def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(thread):
     seen = []
     thread.run(remember(seen, raw_connection))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "ASK_AFTER", 0.0)
+        patch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
         patch.setattr(type(connections["default"]), "is_usable", lambda self: False)
         thread.run(remember(seen, raw_connection))
 
@@ -202,7 +202,7 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
     thread, monkeypatch, caplog, atomic, outcome
 ):
     """It would fail one after the other, or put them off, and faster than the other slots can do them."""
-    monkeypatch.setattr(reset, "PAUSE", 0.0)
+    monkeypatch.setattr(reset, "NO_CONNECTION_PAUSE_SECONDS", 0.0)
     ran = []
 
     def refused():
@@ -222,7 +222,7 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(thread, monkeypatch):
-    monkeypatch.setattr(module, "ASK_AFTER", PATIENCE)
+    monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", PATIENCE)
     postgres, sessions = connection.vendor == "postgresql", []
     who = "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()"
     thread.run(lambda: sessions.extend(ask("default", who)))
@@ -240,12 +240,12 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(t
 def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
     thread, monkeypatch, error, kept
 ):
-    monkeypatch.setattr(outages, "_met_at", float("-inf"))
-    monkeypatch.setattr(outages, "SAME_TROUBLE", PATIENCE)
+    monkeypatch.setattr(outages, "_last_error_at", float("-inf"))
+    monkeypatch.setattr(outages, "SAME_OUTAGE_SECONDS", PATIENCE)
     seen = []
     thread.run(remember(seen, raw_connection))
     for _ in range(2):
-        outages.met_by_handler(error, "default")
+        outages.record_handler_error(error, "default")
         thread.run(remember(seen, raw_connection))
 
     assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
@@ -255,11 +255,13 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
 def test_handlers_follow_the_poller_to_a_new_connection(thread):
     seen, poller = [], connections["default"]
     poller.close()
-    failover = outages.Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=print)
+    failover = outages.FailoverDetector(
+        worker="w", using="default", keep_done=None, keep_dead=None, log=print
+    )
     for reconnects in (False, False, True):
         if reconnects:
             poller.close()
-        failover.follow(poller)
+        failover.connect_and_check(poller)
         thread.run(remember(seen, raw_connection))
 
     assert seen[0] is seen[1] is not seen[2]
@@ -269,7 +271,7 @@ def test_a_connection_makes_way_for_another_after_a_while(thread, monkeypatch):
     """Its name may lead to another server by now."""
     seen = []
     thread.run(remember(seen, raw_connection))
-    monkeypatch.setattr(module, "LONGEST_LIFE", -1.0)
+    monkeypatch.setattr(module, "MAX_AGE_SECONDS", -1.0)
     thread.run(remember(seen, raw_connection))
     thread.run(remember(seen, raw_connection))
 
@@ -289,7 +291,7 @@ def test_a_connection_without_a_successor_stays_if_it_takes_writes(thread, monke
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
-        module.doubt_older(time.monotonic())
+        module.mark_suspect_before(time.monotonic())
         thread.run(remember(seen, lambda: connection.connection))
 
     assert seen[1] is (None if read_only else seen[0])
@@ -304,7 +306,10 @@ def test_a_connection_that_refuses_to_write_fails_one_job_only(thread):
     }
 
     def switched_over():
-        with session_changes.ours(), connection.cursor() as cursor:  # the server does this, and no handler
+        with (
+            session_changes.untracked(),
+            connection.cursor() as cursor,
+        ):  # the server does this, and no handler
             cursor.execute(demote[connection.vendor])
 
     def write():
@@ -391,7 +396,7 @@ def test_a_connection_of_whose_opening_nobody_told_is_found_by_and_by(thread, ca
             Entry.objects.create(key="half", value="done")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "ASK_AFTER", 0.0)
+        patch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
         thread.run(leave_open)
     thread.run(lambda: Entry.objects.create(key="whole", value="done") and None)
 
@@ -465,9 +470,9 @@ def test_a_connection_may_be_made_ours_again_and_again():
     """A supervisor does so at each end of a child; PostgreSQL refuses startup parameters of 10,000 bytes."""
     with second_connection() as alias:
         before = connections[alias].settings_dict
-        own_connection(alias, lease=10.0)
+        configure_worker_connection(alias, lease=10.0)
         once = connections[alias].settings_dict
-        own_connection(alias, lease=10.0)
+        configure_worker_connection(alias, lease=10.0)
 
         assert connections[alias].settings_dict == once != before
 
@@ -520,7 +525,7 @@ def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees
         transaction.atomic().__enter__()
         Entry.objects.create(key="half", value="done")
 
-    with _Threads(1) as threads:
+    with _TrackingExecutor(1) as threads:
         threads.submit(leave_open).result(PATIENCE)
         in_block = threads.submit(lambda: connection.in_atomic_block).result(PATIENCE)
         threads.submit(connections.close_all).result(PATIENCE)
@@ -531,8 +536,8 @@ def test_what_a_blocking_call_of_a_coroutine_leaves_open_the_next_one_never_sees
 
 
 def test_a_connection_that_died_under_blocking_calls_is_replaced(monkeypatch):
-    monkeypatch.setattr(module, "ASK_AFTER", 0.0)
-    with _Threads(1) as threads:
+    monkeypatch.setattr(module, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
+    with _TrackingExecutor(1) as threads:
         before = threads.submit(raw_connection).result(PATIENCE)
         with monkeypatch.context() as patch:
             patch.setattr(type(connections["default"]), "is_usable", lambda self: False)

@@ -17,7 +17,7 @@ from django_backwave import operations
 from django_backwave.alerts import poll
 from django_backwave.core.states import JobState
 from django_backwave.models import Alert, Job
-from django_backwave.store.database.errors import NoRoom, is_full, may_be_full
+from django_backwave.store.database.errors import NoRoom, is_server_full, may_be_server_full
 from django_backwave.store.database.notify import CHANNEL
 from django_backwave.worker.database import connect_retry, external_pooler, shared_connection
 from django_backwave.worker.database.shared_connection import SharedConnection
@@ -116,7 +116,7 @@ class TestOnAServer:
                 patch.object(threading.Thread, "join", lambda *_: wait_until(asked.is_set)),
                 pytest.raises(TimeoutError),
             ):
-                poll._within(0, "alert-call", hang)
+                poll._call_with_timeout(0, "alert-call", hang)
 
             wait_until(lambda: not (is_ended and user.sessions()))  # PyMySQL gives no socket
             go.set()
@@ -239,9 +239,9 @@ class TestBehindAPooler:
                 holder.cursor().execute("SELECT 1")  # its transaction keeps the only session
 
                 with pytest.raises(made.Database.Error) as raised:
-                    external_pooler.Opener(made, connect).open(within=None)
+                    external_pooler.ConnectionOpener(made, connect).open(within=None)
 
-        assert is_full(raised.value)
+        assert is_server_full(raised.value)
 
     def test_only_a_pooler_that_reuses_sessions_counts_as_one(self, server, tmp_path, monkeypatch):
         def knock(port, alias, *, makes_up_ids=False):
@@ -251,23 +251,23 @@ class TestBehindAPooler:
 
             made = connections["direct"].copy(alias)
             for _ in range(3):
-                external_pooler.Opener(made, connect).open(within=None).close()
+                external_pooler.ConnectionOpener(made, connect).open(within=None).close()
 
         with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
-            monkeypatch.setattr(external_pooler, "pooled", set())
-            monkeypatch.setattr(external_pooler, "_direct", set())
+            monkeypatch.setattr(external_pooler, "pooled_aliases", set())
+            monkeypatch.setattr(external_pooler, "_direct_aliases", set())
             knock(server.port, "plain")
             knock(server.port, "proxied", makes_up_ids=True)
             knock(port, "bounced")
 
-        assert (external_pooler.pooled, external_pooler._direct) == ({"bounced"}, {"plain"})
+        assert (external_pooler.pooled_aliases, external_pooler._direct_aliases) == ({"bounced"}, {"plain"})
 
 
 def test_a_held_first_query_is_given_up_on_a_unix_socket_too():
     ours, theirs = socket.socketpair()
     raw = MagicMock(fileno=ours.fileno, closed=True)
     raw.cursor().__enter__().execute.side_effect = lambda _: 1 / len(ours.recv(1))
-    opener = external_pooler.Opener(SimpleNamespace(alias="held", vendor="postgresql"), lambda: raw)
+    opener = external_pooler.ConnectionOpener(SimpleNamespace(alias="held", vendor="postgresql"), lambda: raw)
     with ours, theirs:
         with pytest.raises(NoRoom):
             opener.open(within=0.05)
@@ -300,7 +300,7 @@ def test_which_refusals_are_waited_for(words, waits):
         f'connection failed: connection to server at "db", port 5432 failed: FATAL:  {words}'
     )
 
-    assert (is_full(error) or may_be_full(error)) is waits
+    assert (is_server_full(error) or may_be_server_full(error)) is waits
 
 
 def test_a_server_that_is_out_of_reach_is_not_full():
@@ -308,14 +308,14 @@ def test_a_server_that_is_out_of_reach_is_not_full():
         'connection to server at "db", port 5432 failed: Connection refused\n\tIs it up?'
     )
 
-    assert not is_full(error)
-    assert not may_be_full(error)
+    assert not is_server_full(error)
+    assert not may_be_server_full(error)
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 def test_work_that_hangs_in_its_turn_holds_up_no_other(monkeypatch):
-    monkeypatch.setattr(shared_connection, "TURN_WITHIN", 0.05)
+    monkeypatch.setattr(shared_connection, "TURN_TIMEOUT_SECONDS", 0.05)
     one, seen, go = SharedConnection("default", lease=60), [], threading.Event()
 
     def work(then):

@@ -27,7 +27,7 @@ def test_an_alias_that_was_copied_shares_the_pools_option(monkeypatch):
     monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "pool", True)
     monkeypatch.setitem(connections.settings, "direct", {**connections.settings["default"]})
 
-    with django_pool.left_out():
+    with django_pool.pools_disabled():
         assert [connections[alias].pool for alias in ("default", "direct")] == [None, None]
 
     assert connections.settings["direct"]["OPTIONS"]["pool"] is True
@@ -41,7 +41,7 @@ def test_the_caller_of_the_command_gets_its_pool_back(monkeypatch):
     connection.ensure_connection()
     first = connection.pool
 
-    with django_pool.left_out():
+    with django_pool.pools_disabled():
         assert (connection.pool, connection.connection, first.closed) == (None, None, True)
 
     assert connection.pool not in (None, first)

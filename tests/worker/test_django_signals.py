@@ -21,16 +21,16 @@ from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.compat import TaskResultStatus, task_finished, task_started, tasks_logger
-from django_backwave.core.outcome import SHUTDOWN_CAUSE, timed_out
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.outcome import SHUTDOWN_CAUSE, timeout_outcome
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.models import Job
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
-from django_backwave.store.maintenance.expire import expire, expire_dead
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.worker import clock, django_signals
 from django_backwave.worker import reporter as reporter_module
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import NOW, WORKER, lapsed, row
@@ -78,21 +78,21 @@ def reporter():
 def run(monkeypatch, reporter):
     """Return a function that runs a handler, settles it with a verdict, and waits for the reporter."""
 
-    def run(handler, verdict=Verdict.APPLIED, **changes):
+    def run(handler, verdict=SettleVerdict.APPLIED, **changes):
         task = BackWaveTask.unchecked(func=handler, job_name=NAME)
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         job = claimed(name=NAME, **changes)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
             job,
-            Handler.of(job.name),
-            Host("host:1:a", "default"),
+            ResolvedHandler.for_name(job.name),
+            WorkerHost("host:1:a", "default"),
             switch,
             claimed_at=0.0,
-            began=reporter.began,
+            on_started=reporter.report_started,
         )
         contextvars.copy_context().run(execution.run)
-        reporter.settled([(execution, verdict)], grace=0.0)
+        reporter.report_settled([(execution, verdict)], grace=0.0)
         assert reporter.said()
         return execution
 
@@ -171,7 +171,7 @@ def test_a_failure_that_is_tried_again(run, heard):
 @pytest.mark.parametrize(("handler", "word"), [(fine, "succeeded"), (failing, "failed")])
 def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, heard, handler, word):
     """G4: no "finished", whatever the handler made of it."""
-    run(handler, Verdict.STALE, max_attempts=1)
+    run(handler, SettleVerdict.STALE, max_attempts=1)
 
     assert names(heard) == ["started", "stale"]
     assert heard[-1][2]["outcome"] == word
@@ -179,7 +179,7 @@ def test_a_stale_outcome_is_told_as_that_and_nothing_else(run, heard, handler, w
 
 def test_a_cancel_that_the_worker_had_not_heard_of(run, heard):
     """G8: the row says CANCELLED, so that is what is told, and no retry."""
-    run(failing, Verdict.CANCELLED, max_attempts=5)
+    run(failing, SettleVerdict.CANCELLED, max_attempts=5)
 
     assert names(heard) == ["started", "finished"]
     result = heard[-1][2]["task_result"]
@@ -209,11 +209,17 @@ def test_a_job_that_is_quarantined(run, heard):
 def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, heard):
     job, now = claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-    execution = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=now - 20)
+    execution = Execution(
+        job,
+        ResolvedHandler.for_name(job.name),
+        WorkerHost("host:1:a", "default"),
+        switch,
+        claimed_at=now - 20,
+    )
     execution.started_at = now - 10
-    execution.overdue = Report(job, timed_out(5.0, still_running=True), jitter=0.0, started_after=10.0)
+    execution.overdue = Report(job, timeout_outcome(5.0, still_running=True), jitter=0.0, started_after=10.0)
 
-    reporter.settled([(execution, Verdict.APPLIED)], grace=0.0)
+    reporter.report_settled([(execution, SettleVerdict.APPLIED)], grace=0.0)
 
     assert reporter.said()
     [(name, _, given)] = heard
@@ -226,7 +232,7 @@ def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(
 def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_became(
     run, heard, caplog, most, signals
 ):
-    run(fine, verdict=Verdict.REFUSED, max_attempts=most)
+    run(fine, verdict=SettleVerdict.REFUSED, max_attempts=most)
 
     assert names(heard) == signals
     if most == 1:
@@ -242,7 +248,7 @@ def test_a_lapsed_lease(reporter, heard, most, signals):
     """The sweep tells of it, and of the job's end if it was the last."""
     job = lapsed(max_attempts=most)
 
-    reporter.leases_expired(expire(jitter=lambda: 0.0, using="default", now=NOW))
+    reporter.report_expired_leases(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
     assert reporter.said()
     assert names(heard) == signals
@@ -261,7 +267,7 @@ def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_
     job = lapsed()
     Job.objects.update(cause=SHUTDOWN_CAUSE)
 
-    reporter.leases_expired(expire(jitter=float, using="default", now=NOW))
+    reporter.report_expired_leases(expire(jitter=float, using="default", now=NOW))
 
     assert reporter.said()
     assert (names(heard), row(job).failures) == (["abandoned"], 0)
@@ -271,7 +277,9 @@ def test_a_lease_that_ran_out_after_a_shutdown_is_signalled_although_no_failure_
 def test_a_supervisors_hand_back_sends_no_signal(reporter, heard):
     lapsed()
 
-    reporter.leases_expired(expire_dead(WORKER, ordered=True, jitter=float, using="default", now=NOW))
+    reporter.report_expired_leases(
+        expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=NOW)
+    )
 
     assert reporter.said()
     assert not heard
@@ -343,7 +351,7 @@ def test_receivers_have_cache_clients_of_their_own(run, heard):
 def built(monkeypatch):
     """Count the results that are built for signals."""
     built = []
-    for name in ("of_claim", "of_end"):
+    for name in ("from_claim", "from_ended_attempt"):
         build = getattr(django_signals.results, name)
         monkeypatch.setattr(
             django_signals.results,
@@ -382,7 +390,7 @@ def test_no_result_is_built_for_lines_that_no_handler_writes(run, built, only_ha
     only_handler(logging.INFO, RequireDebugTrue())
 
     run(fine)
-    assert built == (["of_claim", "of_end"] if debug else [])
+    assert built == (["from_claim", "from_ended_attempt"] if debug else [])
 
 
 def test_a_success_is_not_built_for_a_handler_of_errors(run, built, only_handler):
@@ -394,13 +402,13 @@ def test_a_success_is_not_built_for_a_handler_of_errors(run, built, only_handler
 def test_a_result_is_built_for_djangos_log_lines_if_their_level_is_on(run, built, caplog):
     with caplog.at_level(logging.INFO, tasks_logger.name):
         run(fine)
-    assert built == ["of_claim", "of_end"]
+    assert built == ["from_claim", "from_ended_attempt"]
     assert len([record for record in caplog.records if record.name == tasks_logger.name]) == 2
 
 
 def test_a_result_is_built_when_somebody_listens(run, built, heard):
     run(fine)
-    assert built == ["of_claim", "of_end"]
+    assert built == ["from_claim", "from_ended_attempt"]
 
 
 def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_handler, request):
@@ -420,7 +428,7 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
     second = Reporter()
     second.start()
     second.check_receivers()
-    second.began(execution)
+    second.report_started(execution)
     second.stop(5.0)
 
     assert len(starts) == 1
@@ -435,7 +443,7 @@ def test_no_result_is_built_for_a_retry(run, built, only_handler):
 def test_a_failure_is_built_for_a_handler_of_errors(run, built, only_handler):
     only_handler(logging.ERROR)
     run(failing, max_attempts=1)
-    assert built == ["of_end"]
+    assert built == ["from_ended_attempt"]
 
 
 # Levels.
@@ -482,7 +490,7 @@ def test_log_lines_are_written_in_the_handlers_context(run):
 
 @pytest.mark.parametrize("is_heard", [False, True])
 def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog, monkeypatch, is_heard):
-    monkeypatch.setattr(reporter_module, "successes_are_heard", lambda: is_heard)
+    monkeypatch.setattr(reporter_module, "has_success_receivers", lambda: is_heard)
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
         execution = run(fine, queue="my mail")
 
@@ -492,7 +500,7 @@ def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog,
 
 def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog):
     """Successes give way first: of an attempt that ended otherwise there is more to tell."""
-    monkeypatch.setattr(reporter_module, "MOST_QUEUED", 8)
+    monkeypatch.setattr(reporter_module, "MAX_QUEUE_LENGTH", 8)
     go, busy, heard = threading.Event(), threading.Event(), []
 
     def receive(task_result, **_):
@@ -506,9 +514,11 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog
         )
         job = claimed(name=NAME, attempt=1, max_attempts=1)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        execution = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0)
+        execution = Execution(
+            job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+        )
         execution.run()
-        reporter.settled([(execution, Verdict.APPLIED)], grace=0.0)
+        reporter.report_settled([(execution, SettleVerdict.APPLIED)], grace=0.0)
 
     task_finished.connect(receive)
     try:
@@ -553,7 +563,7 @@ def test_what_a_failed_handler_held_is_freed_once_it_is_told_of(run, monkeypatch
 
 
 def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, caplog, monkeypatch):
-    monkeypatch.setattr(reporter_module, "HANGING", 0.0)
+    monkeypatch.setattr(reporter_module, "HUNG_AFTER_SECONDS", 0.0)
     begun, go = threading.Event(), threading.Event()
 
     def hang(_):
@@ -578,7 +588,7 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, cap
 
 def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monkeypatch):
     """Each holds all that its handler had loaded."""
-    monkeypatch.setattr(reporter_module, "MOST_ERRORS", -1)
+    monkeypatch.setattr(reporter_module, "MAX_QUEUED_EXCEPTIONS", -1)
     with caplog.at_level(logging.WARNING, "django_backwave.worker"):
         run(failing)
 

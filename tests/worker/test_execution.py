@@ -23,9 +23,9 @@ from django_backwave.core.outcome import (
     Unroutable,
 )
 from django_backwave.core.protocol import StopReason
-from django_backwave.worker.running.errors import MESSAGE_LENGTH, TRACEBACK_LENGTH
+from django_backwave.worker.running.errors import MAX_MESSAGE_LENGTH, MAX_TRACEBACK_LENGTH
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"
@@ -45,7 +45,9 @@ def attempt(monkeypatch):
             switch.request_stop(reason)
         name = options.get("job_name", NAME)
         job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
-        return Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0).run()
+        return Execution(
+            job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+        ).run()
 
     return run
 
@@ -87,7 +89,9 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
             return super().request_stop(reason)
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
-    attempt = Execution(claimed(), Handler(None), Host("host:1:a", "default"), switch, claimed_at=0.0)
+    attempt = Execution(
+        claimed(), ResolvedHandler(None), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+    )
     attempt.request_stop(StopReason.CANCEL)
 
     assert cancelled == [StopReason.CANCEL]
@@ -260,8 +264,8 @@ def test_what_no_database_stores_is_replaced(attempt):
 def test_long_texts_are_cut_and_of_a_traceback_the_end_is_kept(attempt):
     error = failure(attempt(raising(ValueError("ä" * 50_000 + "end"))))
 
-    assert error.message == "ä" * MESSAGE_LENGTH
-    assert len(error.traceback) == TRACEBACK_LENGTH
+    assert error.message == "ä" * MAX_MESSAGE_LENGTH
+    assert len(error.traceback) == MAX_TRACEBACK_LENGTH
     assert error.traceback.endswith("end\n")
 
 
@@ -370,7 +374,9 @@ def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     monkeypatch.setattr(registry, "resolve", {}.get)
     job = claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-    report = Execution(job, Handler.of(job.name), Host("host:1:a", "default"), switch, claimed_at=0.0).run()
+    report = Execution(
+        job, ResolvedHandler.for_name(job.name), WorkerHost("host:1:a", "default"), switch, claimed_at=0.0
+    ).run()
 
     assert report.outcome == Unroutable("no handler here is named 'shop.gone'")
     assert report.started_after is None

@@ -9,7 +9,7 @@ from django.db import OperationalError, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.store.result_waits import EndListener
 from django_backwave.worker.database import sessions
 from tests.app.models import Entry
@@ -46,8 +46,8 @@ def pooler(server, monkeypatch):
 
 @pytest.mark.usefixtures("pooler")
 def test_its_refusal_is_found_out_by_trial():
-    assert not sessions.survey("direct").pooled
-    assert sessions.survey("pooled").pooled
+    assert not sessions.detect_route("direct").pooled
+    assert sessions.detect_route("pooled").pooled
 
 
 @pytest.mark.usefixtures("pooler")
@@ -55,7 +55,7 @@ def test_a_server_that_is_out_of_reach_says_nothing_of_a_pooler():
     connections["pooled"].settings_dict["PORT"] = 1
 
     with pytest.raises(OperationalError):
-        sessions.survey("pooled")
+        sessions.detect_route("pooled")
 
 
 def test_the_worker_works_without(server, pooler):
@@ -79,7 +79,7 @@ def test_nobody_listens_through_pgbouncer(server, tmp_path, ignored):
             process.wait_for("action=notify_unavailable", "error=pooler", 'BACKWAVE["NOTIFY"]')
             wait_for_state(enqueue("write", "/dev/null", "polled", using="pooled"), JobState.SUCCEEDED)
             with pytest.raises(OperationalError, match="behind a pooler"):
-                EndListener.lent("pooled")
+                EndListener.try_open("pooled")
 
             assert ask("pooled", "SELECT pg_listening_channels()") == []
             assert process.said("action=pooler_found")
@@ -130,7 +130,7 @@ def test_the_doctor_advises_a_direct_alias_only_if_workers_use_pgbouncer(
         Worker.objects.using("direct").all().delete()  # of earlier tests on this server
         with worker(**environment(server, port if workers_alias == "pooled" else server.port)):
             wait_until(Worker.objects.using("direct").exists)
-            [answer] = [each for each in examine(known=[], using="pooled") if each.check == "pooler"]
+            [answer] = [each for each in run_all_checks(known=[], using="pooled") if each.check == "pooler"]
 
     assert answer.severity == severity
     assert ("--database" in answer.remedy) == (severity == "note")

@@ -8,7 +8,7 @@ from django.db import OperationalError
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.postgres import CONFIGURATION, PostgresServer
 from tests.processes import wait_until
@@ -45,7 +45,7 @@ def fill():
 
 
 def doctor():
-    return next(result for result in examine(known=[], using="own") if result.check == "notify-queue")
+    return next(result for result in run_all_checks(known=[], using="own") if result.check == "notify-queue")
 
 
 def test_the_doctor_warns_from_a_quarter_on_and_frees_the_queue(deaf):

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from django_backwave.worker.logger_guard import Loggers
+from django_backwave.worker.logger_guard import LoggerGuard
 from tests.worker.support import HANDLERS, enqueue, run_worker, started, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
@@ -47,6 +47,6 @@ def test_a_module_that_does_it_at_its_import(tmp_path):
 def test_a_logger_that_was_disabled_from_the_start_stays_so(monkeypatch):
     monkeypatch.setattr(logging.getLogger("django.tasks"), "disabled", True)
 
-    Loggers().restore(list)
+    LoggerGuard().restore(list)
 
     assert logging.getLogger("django.tasks").disabled

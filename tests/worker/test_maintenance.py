@@ -20,23 +20,23 @@ from tests.factories import NOW, claimed, lapsed, ready, row
 from tests.processes import PATIENCE, wait_until
 from tests.worker.support import chores, runtime
 
-FINDERS = (expire.lapsed, expire.not_started_in_time, sweep.unswept, events.unswept)
+FINDERS = (expire.lapsed_lease_queries, expire.expired_job_queries, sweep.sweep_queries, events.sweep_queries)
 
 WORK = {
-    "a lapsed lease": (expire.lapsed, lapsed),
-    "a ready job that has expired": (expire.not_started_in_time, partial(ready, expires_at=NOW)),
+    "a lapsed lease": (expire.lapsed_lease_queries, lapsed),
+    "a ready job that has expired": (expire.expired_job_queries, partial(ready, expires_at=NOW)),
     "a waiting job that has expired": (
-        expire.not_started_in_time,
+        expire.expired_job_queries,
         partial(ready, expires_at=NOW, state=JobState.WAITING.value),
     ),
-    "a parent": (sweep.unswept, partial(ready, latching=BLOCKING)),
-    "a parent that has ended": (sweep.unswept, partial(ready, latching=MUST_UNBLOCK)),
+    "a parent": (sweep.sweep_queries, partial(ready, latching=BLOCKING)),
+    "a parent that has ended": (sweep.sweep_queries, partial(ready, latching=MUST_UNBLOCK)),
     "a fresh latch": (
-        sweep.unswept,
+        sweep.sweep_queries,
         lambda: Latch.objects.create(parent_id=ready().pk, child_id=ready().pk, if_failed=0, fresh=True),
     ),
     "a fresh event": (
-        events.unswept,
+        events.sweep_queries,
         lambda: Event.objects.create(job_id=ready().pk, name="paid", value=1, sent_at=NOW, fresh=True),
     ),
 }
@@ -47,24 +47,24 @@ class TestSweep:
     @pytest.mark.parametrize(("finder", "make"), WORK.values(), ids=WORK)
     def test_one_question_finds_each_kind_of_work(self, finder, make):
         claimed(now=None)
-        assert sweep_precheck.with_work(FINDERS, using="default").due == set()
+        assert sweep_precheck.find_pending_work(FINDERS, using="default").due == set()
 
         make()
 
-        assert sweep_precheck.with_work(FINDERS, using="default").due == {finder}
+        assert sweep_precheck.find_pending_work(FINDERS, using="default").due == {finder}
 
     def test_an_idle_one_is_one_statement(self, django_assert_num_queries):
         worker = chores()
-        worker.do(SWEEP)  # with the walks that come once a minute
+        worker.run_batch(SWEEP)  # with the walks that come once a minute
         worker._add_ons[1]._revive_at = float("inf")
 
         with django_assert_num_queries(1):
-            assert not worker.do(SWEEP)
+            assert not worker.run_batch(SWEEP)
 
     def test_it_does_what_it_has_found(self):
         abandoned, late = lapsed(), ready(expires_at=NOW)
 
-        chores().do(SWEEP)
+        chores().run_batch(SWEEP)
 
         assert (row(abandoned).job_state, row(late).job_state) == (JobState.READY, JobState.CANCELLED)
 
@@ -83,7 +83,7 @@ class TestBacklog:
             return prune(limit=2, **options)
 
         monkeypatch.setattr(retention, "prune", two)
-        monkeypatch.setattr(retention, "SLICE", 2)
+        monkeypatch.setattr(retention, "BATCH_SIZE", 2)
         monkeypatch.setattr(SharedConnection, "_take_turn", lambda _: False)  # no worker would close it
         return threads
 
@@ -129,7 +129,7 @@ class TestBacklog:
         try:
             assert [worker.prune() for _ in range(5)] == [True] * 5
             assert Job.objects.count() == 5
-            monkeypatch.setattr(pruner, "HUNG_AFTER", 0.0)
+            monkeypatch.setattr(pruner, "HUNG_AFTER_SECONDS", 0.0)
             wait_until(lambda: not worker.prune())
             assert not Job.objects.exists()
         finally:

@@ -29,14 +29,14 @@ def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(
             queue.submit(command)
             return []
 
-        monkeypatch.setattr(poller, "_carry_out", carry_out)
+        monkeypatch.setattr(poller, "_execute_with_recovery", carry_out)
         monkeypatch.setattr(worker._attempts, "feed", heard.append)
         queue.submit(Scan(None))
         for number in range(3):
             queue.put(Withdrawn(float(number), []))
             poller.round_at = 0.0
 
-            poller._round()
+            poller._run_round()
 
             assert heard[-1] == Withdrawn(float(number), [])
             assert poller.round_at > 0
@@ -50,13 +50,13 @@ def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_
         ask("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
 
     monkeypatch.setattr("django_backwave.worker.poller.scan", times_out)
-    monkeypatch.setattr(outages, "met", Mock())  # which would have it replaced, where there is room
+    monkeypatch.setattr(outages, "record_error", Mock())  # which would have it replaced, where there is room
     connection.close()
     with idle_worker() as worker:
 
         def do(command):
             worker._runtime.poller_queue.submit(command)
-            worker._poller._round()
+            worker._poller._run_round()
             return ask("default", "SELECT pg_backend_pid()")
 
         first = ask("default", "SELECT pg_backend_pid()")
@@ -66,4 +66,4 @@ def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_
                 ask(other, f"SELECT pg_terminate_backend({first[0]}, 60000)")
 
         assert (do(SWEEP) != first) is is_ended
-        assert outages.met.call_count == 1
+        assert outages.record_error.call_count == 1

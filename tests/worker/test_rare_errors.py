@@ -14,7 +14,7 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.compat import task_started
 from django_backwave.core.outcome import Failed, InDoubt
-from django_backwave.core.protocol import StopReason, Verdict
+from django_backwave.core.protocol import SettleVerdict, StopReason
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotOnce
 from django_backwave.models import Job
@@ -22,7 +22,7 @@ from django_backwave.worker import heartbeat, poller
 from django_backwave.worker.processes import dead_workers
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.app.models import Entry
 from tests.factories import STRANGER, WORKER, claimed, row, send
 from tests.processes import PATIENCE
@@ -43,7 +43,7 @@ def execution_of(monkeypatch):
         task = BackWaveTask.unchecked(func=handler, job_name=job.name, takes_context=True)
         monkeypatch.setattr(registry, "resolve", {job.name: task}.get)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        return Execution(job, Handler.of(job.name), Host(WORKER, "default"), switch, 0.0)
+        return Execution(job, ResolvedHandler.for_name(job.name), WorkerHost(WORKER, "default"), switch, 0.0)
 
     return make
 
@@ -64,7 +64,7 @@ class TestAtomicBlock:
 
         assert (reached, Entry.objects.count()) == ([], 0)
         assert execution.switch.reason is StopReason.LEASE_LOST
-        assert send(report, now=None) == [Verdict.STALE]
+        assert send(report, now=None) == [SettleVerdict.STALE]
 
     def test_a_handler_that_swallows_a_failed_commit_has_not_succeeded(self, execution_of, monkeypatch):
         def handler(context):
@@ -148,7 +148,7 @@ class TestReporter:
         reporter.start()
         task_started.connect(receiver)
         try:
-            reporter.began(execution)
+            reporter.report_started(execution)
             reporter.stop(PATIENCE)
         finally:
             task_started.disconnect(receiver)
@@ -157,19 +157,19 @@ class TestReporter:
 
 
 def test_a_drain_that_cannot_be_checked_does_not_count_as_complete(monkeypatch, caplog):
-    monkeypatch.setattr(poller, "left_undone", Mock(side_effect=OUTAGE))
+    monkeypatch.setattr(poller, "find_undone_job", Mock(side_effect=OUTAGE))
     with idle_worker(drain=True) as worker:
         reporter = worker._runtime.reporter
         reporter.start()
-        worker._poller._check_drain()
+        worker._poller._verify_drain_complete()
         reporter.stop(PATIENCE)
 
-    assert not worker._poller.left_nothing
+    assert not worker._poller.is_drain_complete
     assert "action=drain_incomplete error=OperationalError" in caplog.text
 
 
 def test_a_worker_that_cannot_delete_its_row_only_warns(monkeypatch, caplog):
-    monkeypatch.setattr(heartbeat, "withdraw", Mock(side_effect=OUTAGE))
+    monkeypatch.setattr(heartbeat, "unregister_worker", Mock(side_effect=OUTAGE))
     with idle_worker() as worker:
         worker._runtime.exited.set()
 
@@ -183,9 +183,9 @@ def test_a_supervisor_takes_a_workers_leases_for_lost_only_if_the_database_says_
     supervised = dead_workers.DeadWorkers(using="default", lease=60.0, jitter=float)
 
     def ask():
-        assert not supervised.is_lost(WORKER)
-        assert supervised.is_lost(STRANGER)
-        monkeypatch.setattr(dead_workers, "holds_unknown", Mock(side_effect=OUTAGE))
-        assert not supervised.is_lost(STRANGER)
+        assert not supervised.holds_no_lease(WORKER)
+        assert supervised.holds_no_lease(STRANGER)
+        monkeypatch.setattr(dead_workers, "has_unknown_leases", Mock(side_effect=OUTAGE))
+        assert not supervised.holds_no_lease(STRANGER)
 
     together(ask)  # in a thread, because it replaces its connection

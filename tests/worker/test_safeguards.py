@@ -17,7 +17,7 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.unresponsive import shut, socket_of
+from django_backwave.store.database.unresponsive import duplicate_socket, shutdown_socket
 from django_backwave.worker.database import lost_sessions, safeguards, sessions
 from tests.app.models import Account
 from tests.factories import claimed, ready
@@ -87,20 +87,20 @@ def session(of="default", *, own=None, **options):
     with closing(connections[of].copy()) as made:
         made.settings_dict["OPTIONS"] |= options
         if own:
-            made.settings_dict = sessions._own_settings(made, own, lease=2)
+            made.settings_dict = sessions._worker_settings(made, own, lease=2)
         made.ensure_connection()
-        safeguards._safeguard(made)
+        safeguards._safeguard_connection(made)
         yield made
 
 
 def query(made, job=None, sql="SELECT 1"):
-    token = safeguards.attempt.set((made.alias, job))
+    token = safeguards.current_attempt.set((made.alias, job))
     try:
         with made.cursor() as cursor:
             cursor.execute(sql)
             return cursor.fetchone()[0]
     finally:
-        safeguards.attempt.reset(token)
+        safeguards.current_attempt.reset(token)
 
 
 def test_only_the_session_of_that_attempt_is_ended():
@@ -115,7 +115,7 @@ def test_only_the_session_of_that_attempt_is_ended():
             made.set_autocommit(False)
             query(made, job)
 
-        assert wait_until(lambda: attempt_sessions.end([lapsed.key], using="default")) == 1
+        assert wait_until(lambda: attempt_sessions.terminate_sessions([lapsed.key], using="default")) == 1
 
         wait_until(lambda: not its.is_usable())
         assert [each.is_usable() for each in (next_attempt, another, used_again)] == [True] * 3
@@ -127,12 +127,12 @@ def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_s
         connections["its"] = its
         its.settings_dict["PORT"] = proxy.port
         its.ensure_connection()
-        safeguards._safeguard(its)
+        safeguards._safeguard_connection(its)
         its.set_autocommit(False)
         query(its, job, f"SELECT cents FROM {Account._meta.db_table} FOR UPDATE")  # noqa: S608
         time.sleep(0.6)
         proxy.freeze()  # so the server doesn't hear of the end
-        if shut(its.connection):
+        if shutdown_socket(its.connection):
             assert not its.is_usable()
         its.close()
 
@@ -147,12 +147,12 @@ def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_s
 
 def reconnect(made):
     made.ensure_connection()
-    safeguards._safeguard(made)
+    safeguards._safeguard_connection(made)
 
 
 def lose(made):
     """Make the driver find a connection broken, as far as it can tell that from closed."""
-    if shut(made.connection):
+    if shutdown_socket(made.connection):
         assert not made.is_usable()
     made.close()
 
@@ -176,7 +176,7 @@ def test_a_handler_can_connect_and_reconnect_with_oracles_driver():
         for _ in range(2):
             its.ensure_connection()
             its.connection = OraclesConnection(its.connection)
-            safeguards._safeguard(its)
+            safeguards._safeguard_connection(its)
             its.set_autocommit(False)
 
             assert query(its, job, "SELECT CONNECTION_ID()") == attempt_sessions.session_id(its)
@@ -193,7 +193,7 @@ def test_a_thread_that_reconnects_spares_the_transaction_of_its_sibling():
             query(made, job)
         time.sleep(0.6)  # a younger transaction is left alone anyway
         lose(its)
-        wait_until(lambda: len(attempt_sessions.find([job.key], using="default")) == 1)
+        wait_until(lambda: len(attempt_sessions.find_sessions([job.key], using="default")) == 1)
 
         reconnect(its)
 
@@ -224,7 +224,7 @@ def test_if_a_pooler_hides_the_lost_sessions_id_only_an_unshared_name_identifies
         reconnect(its)
 
         wait_until(lambda: left_over.is_usable() is not is_ended)
-        assert bool(attempt_sessions.find([job.key], using="default")) is not is_ended
+        assert bool(attempt_sessions.find_sessions([job.key], using="default")) is not is_ended
     del connections["its"]
 
 
@@ -237,7 +237,7 @@ def test_nothing_is_killed_through_a_proxy_with_session_ids_of_its_own(monkeypat
         monkeypatch.setattr(attempt_sessions, "session_id", lambda _: 0)
 
         with pytest.raises(NotSupportedError, match="proxy"):
-            attempt_sessions.end([job.key], using="default")
+            attempt_sessions.terminate_sessions([job.key], using="default")
 
         assert its.is_usable()
 
@@ -279,8 +279,8 @@ def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
         query(its, job)
         time.sleep(0.6)
 
-        assert attempt_sessions.end([job.key], using="copy") == 0
-        assert attempt_sessions.end([job.key, AttemptKey(uuid4(), 1)], using="default") == 1
+        assert attempt_sessions.terminate_sessions([job.key], using="copy") == 0
+        assert attempt_sessions.terminate_sessions([job.key, AttemptKey(uuid4(), 1)], using="default") == 1
     del connections["copy"]
 
 
@@ -319,22 +319,22 @@ def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
         its.commit()
         assert query(next_client, None, "SELECT pg_backend_pid()") == pid
         time.sleep(0.6)
-        assert attempt_sessions.end([job.key], using="direct") == 0
+        assert attempt_sessions.terminate_sessions([job.key], using="direct") == 0
         next_client.commit()
 
         query(its, job)
-        wait_until(lambda: attempt_sessions.end([job.key], using="direct"))
+        wait_until(lambda: attempt_sessions.terminate_sessions([job.key], using="direct"))
         assert query(next_client, None, "SELECT pg_backend_pid()") != pid
 
 
 def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parameters():
     if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
-        sql, expected = "SELECT @@wait_timeout", sessions.LONGEST_STATEMENT
-        with session(own=sessions.Route()) as own:
+        sql, expected = "SELECT @@wait_timeout", sessions.MAX_STATEMENT_SECONDS
+        with session(own=sessions.ConnectionRoute()) as own:
             assert query(own, sql=sql) == expected
         return
     job = ready()
-    with session(own=sessions.Route(pooled=True)) as own:
+    with session(own=sessions.ConnectionRoute(pooled=True)) as own:
         own.set_autocommit(False)
         query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
 
@@ -344,7 +344,7 @@ def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parame
 
 def keepalives(made):
     names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
-    with socket_of(made.connection) as twin:
+    with duplicate_socket(made.connection) as twin:
         return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
 
 
@@ -355,7 +355,7 @@ class TestKeepalives:
         try:
             with session() as made:
                 if not hasattr(made.connection, "fileno"):
-                    assert socket_of(made.connection) is None  # PyMySQL
+                    assert duplicate_socket(made.connection) is None  # PyMySQL
                     return
                 assert keepalives(made) == [5, 5, 5, 0]
                 assert query(made) == 1

@@ -93,10 +93,10 @@ def test_what_each_session_or_django_tenants_sets_costs_no_connection(thread):
 
 def test_the_first_job_of_an_async_slot_is_watched_too():
     def in_the_slot_s_thread():
-        connect_timeout.slot.set(connect_timeout.Slot())
+        connect_timeout.slot.set(connect_timeout.SlotIdentity())
         ask("default", "CREATE TEMPORARY TABLE scratch (n int)")
         connection.close()
-        return session_changes.end()[1] == {connections["default"]}
+        return session_changes.end_tracking()[1] == {connections["default"]}
 
     assert asyncio.run(asyncio.to_thread(contextvars.Context().run, in_the_slot_s_thread))
 
@@ -117,7 +117,7 @@ def end_session(id):
 @servers
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_late_first_query_outlives_the_connection_of_a_mark(thread, monkeypatch, in_transaction):
-    monkeypatch.setattr(session_changes, "LATE", 0.0)
+    monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def write():
         Entry.objects.create(key="x", value="y")
@@ -131,7 +131,7 @@ def test_a_late_first_query_outlives_the_connection_of_a_mark(thread, monkeypatc
 
 @servers
 def test_a_session_that_the_handler_has_used_is_not_replaced_behind_its_back(thread, monkeypatch):
-    monkeypatch.setattr(session_changes, "LATE", 0.0)
+    monkeypatch.setattr(session_changes, "LATE_FIRST_USE_SECONDS", 0.0)
 
     def handler():
         end_session(session_id("default"))

@@ -50,7 +50,7 @@ def test_our_parameters_go_behind_those_of_a_service_file(tenant, tmp_path, monk
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "service", "shop")
 
-    sessions.survey("default")
+    sessions.detect_route("default")
 
     with sessions.second_connection("default", lease=60.0) as ours:
         assert ask(ours, "SHOW search_path") + ask(ours, "SHOW statement_timeout") == ["tenant", "30s"]

@@ -45,8 +45,8 @@ def test_the_first_process_ends_also_at_a_signal_during_the_system_checks(monkey
 @pytest.mark.usefixtures("default")
 def test_blocks_within_each_other():
     heard = []
-    with signals.caught(lambda *_: heard.append("outer")):
-        with signals.caught(lambda *_: heard.append("inner")):
+    with signals.handling_stop_signals(lambda *_: heard.append("outer")):
+        with signals.handling_stop_signals(lambda *_: heard.append("inner")):
             signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGTERM)
 

@@ -63,4 +63,4 @@ def test_a_lazy_value_is_not_evaluated():
 def seen_by_a_job(value):
     at_startup = Context()
     at_startup.run(tenant.set, value)
-    return at_startup.run(StartupContext.capture, owns_process=True).for_job(Context()).get(tenant)
+    return at_startup.run(StartupContext.capture, owns_process=True).copy_for_job(Context()).get(tenant)

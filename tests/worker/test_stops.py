@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from django_backwave.core.driver.driver import WorkerOptions, longest_stop
+from django_backwave.core.driver.driver import WorkerOptions, max_stop_seconds
 from django_backwave.core.outcome import CUT_OFF_MESSAGE, SHUTDOWN_CAUSE
 from django_backwave.core.states import JobState
 from django_backwave.worker.processes import supervisor
@@ -171,7 +171,7 @@ def stop_cleanly(process):
 
 
 def test_the_default_stop_is_planned_to_end_before_a_hosts_kill_at_the_thirtieth_second():
-    assert longest_stop(WorkerOptions().shutdown_timeout) + supervisor.LEAST_WAIT < 30
+    assert max_stop_seconds(WorkerOptions().shutdown_timeout) + supervisor.MIN_HAND_BACK_SECONDS < 30
 
 
 @alone_or_supervised
@@ -225,7 +225,7 @@ from django.db.backends.signals import connection_created
 
 from django_backwave.worker.processes import supervisor
 
-supervisor.LAST_WAIT = 600
+supervisor.MAX_HAND_BACK_SECONDS = 600
 
 
 def log_in_slowly(**_):
@@ -253,7 +253,7 @@ def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(tmp_path, serv
     endless_waits = """
 from django_backwave.worker.processes import dead_workers, supervisor
 
-supervisor.LAST_WAIT = dead_workers.SILENCE = 600
+supervisor.MAX_HAND_BACK_SECONDS = dead_workers.UNRESPONSIVE_SECONDS = 600
 """
     (project := Project(tmp_path)).write("shop/models.py", endless_waits)
     options = {"BACKWAVE_TEST_OPTIONS": json.dumps({"connect_timeout": 600, "tcp_user_timeout": 600_000})}

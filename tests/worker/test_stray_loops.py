@@ -35,8 +35,8 @@ def test_a_loop_that_is_left_running_fails_no_other_job(kind):
 def test_a_project_that_allows_it_keeps_its_loop(monkeypatch):
     def handler():
         leaving.leave_a_loop()
-        stray_loops.clear("scrape")
-        return asyncio._get_running_loop() is leaving.local.loop, stray_loops.is_spoiled()
+        stray_loops.clear_running_loop("scrape")
+        return asyncio._get_running_loop() is leaving.local.loop, stray_loops.thread_needs_replacing()
 
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     with ThreadPoolExecutor(1) as thread:

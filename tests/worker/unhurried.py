@@ -6,5 +6,5 @@ It waits for its own statements, and for a handler that was told of its timeout.
 from django_backwave.core.driver import held_attempts
 from django_backwave.worker.database import sessions
 
-sessions.LONGEST_STATEMENT = 600.0
+sessions.MAX_STATEMENT_SECONDS = 600.0
 held_attempts.TIMEOUT_GRACE = 600.0

@@ -20,22 +20,27 @@ from django.urls import URLPattern
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import unavailable
-from django_backwave.admin.common.paging import FirstPage, Walk
-from django_backwave.admin.lazy_imports import later
-from django_backwave.base.timestamps import for_users
+from django_backwave.admin.common.paging import FirstPagePaginator, IndexWalk
+from django_backwave.admin.lazy_imports import lazy_module
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.conf import jobs_database
-from django_backwave.core.user_input import ids_in
-from django_backwave.models.readable import is_sound, require, skipping, trusting_first
+from django_backwave.core.user_input import find_job_ids
+from django_backwave.models.readable import (
+    has_valid_types,
+    read_optimistically,
+    require_readable,
+    skipping_unreadable,
+)
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import changelist, databases, used_features
     from django_backwave.monitoring import why
 else:
-    changelist = later("admin.common.changelist")
-    databases = later("admin.common.databases")
-    used_features = later("admin.common.used_features")
-    why = later("monitoring.why")
+    changelist = lazy_module("admin.common.changelist")
+    databases = lazy_module("admin.common.databases")
+    used_features = lazy_module("admin.common.used_features")
+    why = lazy_module("monitoring.why")
 
 if TYPE_CHECKING:
     ModelAdmin = admin.ModelAdmin[Any]
@@ -46,7 +51,7 @@ else:
 VIEW_PAYLOAD = "django_backwave.view_payload"
 
 #: The permission for operations that have no specific permission.
-OPERATE = "django_backwave.operate_job"
+OPERATE_PERMISSION = "django_backwave.operate_job"
 
 
 class ThemedActionForm(ActionForm):
@@ -58,17 +63,17 @@ class ThemedActionForm(ActionForm):
         self.fields["action"].widget.attrs["x-model"] = "action"
 
 
-def _skipping_unreadable(view: Callable[..., Any]) -> Callable[..., Any]:
+def _skip_unreadable_rows(view: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a view so that it skips unreadable rows on GET and HEAD requests."""
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **options: Any) -> Any:
         if request.method not in ("GET", "HEAD"):
             return view(request, *args, **options)
-        with skipping():
+        with skipping_unreadable():
             response = view(request, *args, **options)
         if isinstance(response, TemplateResponse):  # the template runs its queries after the view returns
-            response.render = skipping()(response.render)  # type: ignore[method-assign]
+            response.render = skipping_unreadable()(response.render)  # type: ignore[method-assign]
         return response
 
     return wrapper
@@ -81,7 +86,7 @@ class ReadOnlyAdmin(ModelAdmin):
     change_list_template = "admin/django_backwave/change_list.html"
     list_per_page = 50
     list_max_show_all = 0
-    paginator = FirstPage
+    paginator = FirstPagePaginator
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     sortable_by = ()
@@ -100,7 +105,9 @@ class ReadOnlyAdmin(ModelAdmin):
         patterns: list[Any] = self.get_urls()  # a project may add an include()
         for each in patterns:
             if isinstance(each, URLPattern) and not iscoroutinefunction(each.callback):
-                each.callback = unavailable.if_locked(_skipping_unreadable(each.callback), self.admin_site)
+                each.callback = unavailable.handle_lock_timeout(
+                    _skip_unreadable_rows(each.callback), self.admin_site
+                )
         return patterns
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -121,14 +128,14 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         """Skip unreadable rows on POST too, because Django builds the changelist before it runs an action."""
-        with skipping():
+        with skipping_unreadable():
             return super().get_changelist_instance(request)
 
-    def get_walk(self, values: dict[str, str | None]) -> Walk:
+    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
         """Return the index order to page through. ``values`` maps filter parameters to their values."""
-        return Walk()
+        return IndexWalk()
 
-    def walk_labels(self, walk: Walk) -> tuple[str, str]:
+    def walk_labels(self, walk: IndexWalk) -> tuple[str, str]:
         """Return the labels of the links to the previous and next pages."""
         return (_("Newer"), _("Older")) if walk.descending else (_("Earlier"), _("Later"))
 
@@ -147,7 +154,9 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def database_context(self) -> dict[str, Any]:
         """Return the template context for the bar that names the current database."""
-        return {"backwave_databases": databases.bar(self.admin_site, str(self.opts.model_name))}
+        return {
+            "backwave_databases": databases.render_database_bar(self.admin_site, str(self.opts.model_name))
+        }
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Add the database bar to the changelist."""
@@ -165,7 +174,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def now(self) -> datetime:
         """Return the current time of the jobs' database, aware or naive like the models' datetimes."""
-        return for_users(clock.read(jobs_database()))
+        return to_project_datetime(clock.read(jobs_database()))
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Return False, because only the store may write these rows."""
@@ -181,7 +190,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def may_operate(self, request: HttpRequest) -> bool:
         """Whether the user may use the buttons of this page that have no permission of their own."""
-        return self.has_view_permission(request) and request.user.has_perm(OPERATE)
+        return self.has_view_permission(request) and request.user.has_perm(OPERATE_PERMISSION)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
         """Allow only the list's filters. Other lookups could scan the table or reveal secrets by guessing."""
@@ -196,10 +205,10 @@ class ReadOnlyAdmin(ModelAdmin):
 
         def read() -> Any:
             row = find()
-            require(row is None or is_sound(row))
+            require_readable(row is None or has_valid_types(row))
             return row
 
-        return trusting_first(read, partial(self.tell_unreadable, request))
+        return read_optimistically(read, partial(self.tell_unreadable, request))
 
     def tell_unreadable(self, request: HttpRequest) -> None:
         """Show an error message that unreadable rows were skipped."""
@@ -214,9 +223,9 @@ class ReadOnlyAdmin(ModelAdmin):
         """Search by the full ids in the pasted text. The changelist finds short ids with ``slow_search``."""
         if not search_term.strip():
             return queryset, False
-        full, short = ids_in(search_term)
+        full, short = find_job_ids(search_term)
         if len(full) <= self.list_per_page:
-            full |= why.celery_jobs(search_term, using=queryset.db)
+            full |= why.find_celery_job_ids(search_term, using=queryset.db)
         if 0 < len(full) + len(short) <= self.list_per_page:
             return queryset.filter(**{f"{self.search_column}__in": full}), False
         if full or short:
@@ -237,7 +246,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def slow_search(self, pasted: str) -> Q | None:
         """Return the condition for a search with short ids, which can't use an index, or else None."""
-        full, short = ids_in(pasted)
+        full, short = find_job_ids(pasted)
         if not short or len(full) + len(short) > self.list_per_page:
             return None
         condition = Q(**{f"{self.search_column}__in": full})
@@ -246,7 +255,7 @@ class ReadOnlyAdmin(ModelAdmin):
         return condition
 
 
-class ListedAdmin(ReadOnlyAdmin):
+class ListOnlyAdmin(ReadOnlyAdmin):
     """A ModelAdmin without detail pages. A row's URL redirects to ``leads_to()``."""
 
     def leads_to(self, object_id: str) -> str:

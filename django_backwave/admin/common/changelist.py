@@ -15,12 +15,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave.admin.common.filters import PHASES, TypedFilter
-from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
-from django_backwave.core.user_input import ids_in
-from django_backwave.models.readable import is_sound, require, trusting_first
+from django_backwave.admin.common.paging import MAX_SCANNED_ROWS, IndexWalk, Page, Position, read_page
+from django_backwave.core.user_input import find_job_ids
+from django_backwave.models.readable import has_valid_types, read_optimistically, require_readable
 from django_backwave.monitoring.reads.jit import without_jit
 
-BEFORE, AFTER = "before", "after"
+BEFORE_VAR, AFTER_VAR = "before", "after"
 
 
 class KeysetChangeList(ChangeList):
@@ -29,7 +29,7 @@ class KeysetChangeList(ChangeList):
     model_admin: Any
 
     def __init__(self, request: HttpRequest, *args: Any, **options: Any) -> None:
-        self._positions = {name: request.GET[name] for name in (BEFORE, AFTER) if name in request.GET}
+        self._positions = {name: request.GET[name] for name in (BEFORE_VAR, AFTER_VAR) if name in request.GET}
         self.before_url = self.after_url = self.searched = ""
         self.before_label = self.after_label = ""
         super().__init__(request, *args, **options)
@@ -39,14 +39,14 @@ class KeysetChangeList(ChangeList):
 
     def get_queryset(self, request: HttpRequest, *args: Any, **options: Any) -> QuerySet[Any]:
         """Drop the position parameters, so that they are neither treated as filters nor copied into links."""
-        for name in (BEFORE, AFTER):
+        for name in (BEFORE_VAR, AFTER_VAR):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
         return super().get_queryset(request, *args, **options)
 
     def get_results(self, request: HttpRequest) -> None:
         """Read one page."""
-        page = self._read(request)
+        page = self._read_results(request)
         self.model_admin.prepare(request, page.rows)
         self.result_list = page.rows
         # With equal counts, Django's templates show neither a total nor "select all".
@@ -64,15 +64,15 @@ class KeysetChangeList(ChangeList):
     @property
     def other_params(self) -> dict[str, Any]:
         """The filter form's hidden values: the search, and a project's own filters."""
-        fields = {spec.parameter_name for spec in self._typed}
+        fields = {spec.parameter_name for spec in self._typed_filters}
         return {name: value for name, value in self.params.items() if name not in fields}
 
     @property
-    def _typed(self) -> list[TypedFilter]:
+    def _typed_filters(self) -> list[TypedFilter]:
         return [spec for spec in self.filter_specs if isinstance(spec, TypedFilter)]
 
-    def _read(self, request: HttpRequest) -> Page:
-        if problems := [spec.problem for spec in self._typed if spec.problem]:
+    def _read_results(self, request: HttpRequest) -> Page:
+        if problems := [spec.problem for spec in self._typed_filters if spec.problem]:
             messages.error(request, " ".join(problems))
             return Page()
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
@@ -81,17 +81,17 @@ class KeysetChangeList(ChangeList):
             rows = list(self.queryset.defer(*self.model_admin.list_defer)[: self.list_per_page])
             if rows or not text_search:  # a UUID that is not a job's id may still match an argument
                 return Page(rows=rows)
-        page = self._page(request, (search or Q()) | text_search)
+        page = self._read_keyset_page(request, (search or Q()) | text_search)
         if text_search:
-            page = self._found_by_value(request, page)
-        for spec in () if page.rows else self._typed:
-            if (typed := spec.value()) and (hint := spec.hint(typed, self.root_queryset)):
+            page = self._drop_forbidden_matches(request, page)
+        for spec in () if page.rows else self._typed_filters:
+            if (typed := spec.value()) and (hint := spec.no_results_hint(typed, self.root_queryset)):
                 messages.warning(request, hint)
         return page
 
-    def _found_by_value(self, request: HttpRequest, page: Page) -> Page:
+    def _drop_forbidden_matches(self, request: HttpRequest, page: Page) -> Page:
         """Drop text matches on jobs that the user may not open, since a match reveals their arguments."""
-        full, short = ids_in(self.query)
+        full, short = find_job_ids(self.query)
         rows = [
             row
             for row in page.rows
@@ -101,34 +101,36 @@ class KeysetChangeList(ChangeList):
             messages.warning(request, _("The search looks for a whole word or number."))
         return replace(page, rows=rows)
 
-    def _page(self, request: HttpRequest, search: Q) -> Page:
+    def _read_keyset_page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
-        if values.get("state") in PHASES and "state" not in {spec.parameter_name for spec in self._typed}:
+        if values.get("state") in PHASES and "state" not in {
+            spec.parameter_name for spec in self._typed_filters
+        }:
             del values["state"]  # a project's own filter may mean something else by "retrying"
         walk = self.model_admin.get_walk(values)
-        walk = replace(walk, rest=walk.rest & search)
+        walk = replace(walk, unindexed=walk.unindexed & search)
         if walk.cut_at is not None:
             text = _("Only %(most)s of these jobs are shown. Choose a queue or a lane to see others.")
             messages.info(request, text % {"most": f"{walk.cut_at:,}"})
-        forward = BEFORE not in self._positions
-        rows = self._filtered(request)
+        forward = BEFORE_VAR not in self._positions
+        rows = self._apply_custom_filters(request)
         try:
-            start = self._start(walk)
+            start = self._start_position(walk)
         except ValueError:  # Django's own error handling would drop all filters
             messages.warning(request, _("The URL names no page of this list. This is the first page."))
             start, forward = None, True
 
         def read() -> Page:
-            with without_jit(rows.db) if walk.rest else nullcontext():
+            with without_jit(rows.db) if walk.unindexed else nullcontext():
                 page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
-            require(all(map(is_sound, page.rows)))
+            require_readable(all(map(has_valid_types, page.rows)))
             return page
 
-        page = trusting_first(read, partial(self.model_admin.tell_unreadable, request))
-        self._link(page, walk)
+        page = read_optimistically(read, partial(self.model_admin.tell_unreadable, request))
+        self._set_page_links(page, walk)
         return page
 
-    def _filtered(self, request: HttpRequest) -> Any:
+    def _apply_custom_filters(self, request: HttpRequest) -> Any:
         """Return the rows with a project's own filters applied. The walk applies only the built-in ones."""
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:
@@ -137,22 +139,22 @@ class KeysetChangeList(ChangeList):
                 rows = rows if kept is None else kept
         return rows
 
-    def _start(self, walk: Walk) -> Position | None:
+    def _start_position(self, walk: IndexWalk) -> Position | None:
         for token in self._positions.values():
             return Position.parse(token, self.model, timed=walk.key is not None)
         return None
 
-    def _link(self, page: Page, walk: Walk) -> None:
+    def _set_page_links(self, page: Page, walk: IndexWalk) -> None:
         self.before_label, self.after_label = self.model_admin.walk_labels(walk)
         if page.before is not None:
-            self.before_url = self.get_query_string({BEFORE: page.before.token()})
+            self.before_url = self.get_query_string({BEFORE_VAR: page.before.to_token()})
         if page.after is not None:
-            self.after_url = self.get_query_string({AFTER: page.after.token()})
+            self.after_url = self.get_query_string({AFTER_VAR: page.after.to_token()})
         if page.searched_to is not None:
-            self.searched = _searched(page.rows, page.searched_to)
+            self.searched = _partial_search_message(page.rows, page.searched_to)
 
 
-def _searched(rows: Sequence[Any], end: Position) -> str:
+def _partial_search_message(rows: Sequence[Any], end: Position) -> str:
     found = ngettext("%(count)d found", "%(count)d found", len(rows)) % {"count": len(rows)}
     text = _("Searched %(window)s jobs, %(found)s. You can search further.")
-    return text % {"window": f"{WINDOW:,}", "found": found}
+    return text % {"window": f"{MAX_SCANNED_ROWS:,}", "found": found}

@@ -13,20 +13,20 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.base.durations import NOTHING, duration, seconds_between
-from django_backwave.base.timestamps import for_users, to_utc
-from django_backwave.client.arguments.display import call_text
-from django_backwave.client.arguments.type_tags import read_call
+from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
+from django_backwave.base.timestamps import to_project_datetime, to_utc
+from django_backwave.client.arguments.display import format_call
+from django_backwave.client.arguments.type_tags import unescape_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
-from django_backwave.core.user_input import SHORT_ID, Name
+from django_backwave.core.user_input import SHORT_ID_LENGTH, TypedName
 from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
-from django_backwave.monitoring.reads.metrics import TIME_LIMIT, Figures
+from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, Metrics
 
 # A tone selects a CSS class. Each badge also has a label, so no meaning depends on colour alone.
-_TONES = {
+_STATE_TONES = {
     JobState.WAITING: "quiet",
     JobState.READY: "info",
     JobState.RUNNING: "active",
@@ -63,7 +63,7 @@ def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False)
     known = state_of(job)
     if known is None:
         return badge(_("unknown state %(number)s") % {"number": job.state}, "bad")
-    state = badge(STATE_LABELS[known], _TONES[known])
+    state = badge(STATE_LABELS[known], _STATE_TONES[known])
     if known is not JobState.RUNNING:
         return state
     if job.cancel_requested_at is not None:
@@ -72,17 +72,20 @@ def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False)
     return state if progress is None else two_lines(state, progress_bar(progress))
 
 
-def ended_as(state: int | None) -> SafeString | str:
+def stored_state_badge(state: int | None) -> SafeString | str:
     """Render a stored state number as a badge, such as the final state of a pruned job."""
     known = JobState(state) if state in STATE_LABELS else None
-    return NOTHING if known is None else badge(STATE_LABELS[known], _TONES[known])
+    return NO_VALUE if known is None else badge(STATE_LABELS[known], _STATE_TONES[known])
 
 
 def progress_bar(progress: Progress) -> SafeString:
     """Render a progress bar with its numbers, or only the count if the total is unknown."""
     if progress.total is None:
-        return format_html("{}", _("%(done)s done") % {"done": number(progress.done)})
-    numbers = _("%(done)s of %(total)s") % {"done": number(progress.done), "total": number(progress.total)}
+        return format_html("{}", _("%(done)s done") % {"done": format_number(progress.done)})
+    numbers = _("%(done)s of %(total)s") % {
+        "done": format_number(progress.done),
+        "total": format_number(progress.total),
+    }
     percent = int((progress.share or 0.0) * 100)
     return format_html(
         '<progress class="bw-progress" max="100" value="{}" aria-label="{}">{} %</progress> {}',
@@ -93,17 +96,17 @@ def progress_bar(progress: Progress) -> SafeString:
     )
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with thousands separators and without trailing zeros."""
     return f"{value:,.16g}"
 
 
-def tags(words: Iterable[Word]) -> SafeString:
+def tag_badges(words: Iterable[Word]) -> SafeString:
     """Render a job's tags as badges."""
     return format_html_join(" ", "{}", ((badge(word, "quiet"),) for word in words))
 
 
-def cut(text: str, length: int) -> str:
+def truncate(text: str, length: int) -> str:
     """Truncate a string to ``length`` characters, including a final ellipsis."""
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
@@ -115,26 +118,28 @@ def two_lines(first: Any, second: Any) -> SafeString:
 
 def short_id(job_id: Any) -> SafeString:
     """Render the random end of an id. Ids start with a timestamp, so their beginnings look alike."""
-    return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID:])
+    return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID_LENGTH:])
 
 
-def job_name(name: str) -> SafeString:
+def render_job_name(name: str) -> SafeString:
     """Render the function's name with its module below. Long names wrap at word boundaries."""
     module, _dot, function = name.rpartition(".")
-    return format_html('<span class="bw-name">{}</span>', two_lines(breaking(function), breaking(module)))
+    return format_html(
+        '<span class="bw-name">{}</span>', two_lines(wrappable_name(function), wrappable_name(module))
+    )
 
 
-def breaking(name: str) -> SafeString:
+def wrappable_name(name: str) -> SafeString:
     """Render a name that can wrap after dots and underscores."""
     parts = name.replace("_", "_\n").replace(".", ".\n").split("\n")
     return format_html_join(mark_safe("<wbr>"), "{}", ((part,) for part in parts))
 
 
-def instant(value: datetime | None) -> SafeString | str:
+def timestamp(value: datetime | None) -> SafeString | str:
     """Render a timestamp to the second, in the current time zone."""
     if value is None:
-        return NOTHING
-    local = _local(value)
+        return NO_VALUE
+    local = _to_local_time(value)
     return format_html(
         '<time datetime="{}">{}</time>',
         to_utc(value).isoformat(timespec="milliseconds"),
@@ -144,13 +149,13 @@ def instant(value: datetime | None) -> SafeString | str:
 
 def time_of_day(value: datetime) -> SafeString:
     """Render the time of day to the millisecond, in the current time zone."""
-    shown = _local(value).time().isoformat("milliseconds")
+    shown = _to_local_time(value).time().isoformat("milliseconds")
     return format_html(
         '<time datetime="{}">{}</time>', to_utc(value).isoformat(timespec="milliseconds"), shown
     )
 
 
-def _local(value: datetime) -> datetime:
+def _to_local_time(value: datetime) -> datetime:
     """Convert to the current time zone, unless the result would be outside the range of datetime."""
     try:
         return timezone.localtime(value) if timezone.is_aware(value) else value
@@ -158,58 +163,58 @@ def _local(value: datetime) -> datetime:
         return value
 
 
-def for_input(value: datetime) -> str:
+def datetime_input_value(value: datetime) -> str:
     """Format a timestamp for an <input type="datetime-local">, in the current time zone."""
-    local = _local(value)
+    local = _to_local_time(value)
     return f"{local:%Y-%m-%dT%H:%M:%S}"
 
 
-def relative(value: datetime, now: datetime) -> str:
+def relative_time(value: datetime, now: datetime) -> str:
     """Return a relative time, such as "in 5 min" or "2 h ago"."""
     seconds = seconds_between(now, value)
     if seconds > 0:
-        return _("in %(duration)s") % {"duration": duration(seconds)}
-    return _("%(duration)s ago") % {"duration": duration(-seconds)}
+        return _("in %(duration)s") % {"duration": format_duration(seconds)}
+    return _("%(duration)s ago") % {"duration": format_duration(-seconds)}
 
 
-def instant_and_relative(value: datetime | None, now: datetime) -> SafeString | str:
+def timestamp_and_relative(value: datetime | None, now: datetime) -> SafeString | str:
     """Render a timestamp followed by its relative time."""
     if value is None:
-        return NOTHING
-    return format_html('{} <span class="bw-quiet">{}</span>', instant(value), relative(value, now))
+        return NO_VALUE
+    return format_html('{} <span class="bw-quiet">{}</span>', timestamp(value), relative_time(value, now))
 
 
-def relative_only(value: datetime, now: datetime) -> SafeString:
+def relative_with_tooltip(value: datetime, now: datetime) -> SafeString:
     """Render a relative time, with the timestamp as its tooltip."""
     at = to_utc(value).isoformat(timespec="milliseconds")
-    shown = f"{_local(value):%Y-%m-%d %H:%M:%S}"
-    return format_html('<time datetime="{}" title="{}">{}</time>', at, shown, relative(value, now))
+    shown = f"{_to_local_time(value):%Y-%m-%d %H:%M:%S}"
+    return format_html('<time datetime="{}" title="{}">{}</time>', at, shown, relative_time(value, now))
 
 
-def in_local_time(text: str) -> str:
+def localize_timestamps(text: str) -> str:
     """Convert the UTC timestamps in a ``why()`` message to the current time zone."""
 
     def localize(found: re.Match[str]) -> str:
         with suppress(ValueError, OverflowError):  # a name may only look like a timestamp
-            return f"{_local(for_users(datetime.fromisoformat(f'{found[1]}Z'))):%Y-%m-%d %H:%M:%S}"
+            return f"{_to_local_time(to_project_datetime(datetime.fromisoformat(f'{found[1]}Z'))):%Y-%m-%d %H:%M:%S}"
         return found[0]
 
     return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", localize, text)
 
 
-def when(value: datetime, now: datetime) -> SafeString:
+def relative_above_timestamp(value: datetime, now: datetime) -> SafeString:
     """Render a relative time, with the timestamp below it."""
-    return two_lines(relative(value, now), instant(value))
+    return two_lines(relative_time(value, now), timestamp(value))
 
 
-def failures(job: Job) -> str:
+def format_failures(job: Job) -> str:
     """Return a job's failures, such as "2 of 10". A Celery task's maximum is unknown, so it is omitted."""
     if job.schema == celery.SCHEMA:
         return str(job.failures)
     return _("%(failures)d of %(most)d") % {"failures": job.failures, "most": job.max_attempts}
 
 
-def failed_count(job: Job) -> str:
+def format_failures_short(job: Job) -> str:
     """Return a job's failures for a list, such as "2/10 failed"; empty if it has none."""
     if not job.failures:
         return ""
@@ -218,73 +223,75 @@ def failed_count(job: Job) -> str:
     return text % {"failures": job.failures, "most": job.max_attempts}
 
 
-def backoff(job: Job) -> str:
+def describe_backoff(job: Job) -> str:
     """Describe a job's backoff settings."""
     return _("%(base)s, doubled after each failure up to %(cap)s") % {
-        "base": duration(job.backoff_base),
-        "cap": duration(job.backoff_cap),
+        "base": format_duration(job.backoff_base),
+        "cap": format_duration(job.backoff_cap),
     }
 
 
-def pretty(value: Any) -> SafeString:
+def json_block(value: Any) -> SafeString:
     """Render a value as indented JSON."""
-    return _any_text(json.dumps(value, indent=2, ensure_ascii=False))
+    return _encodable_text_block(json.dumps(value, indent=2, ensure_ascii=False))
 
 
-def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
+def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
     """Render a payload as a call of its handler, with the stored JSON in a collapsed section."""
     function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
     with suppress(RecursionError):
-        match read_call(stored):
+        match unescape_call(stored):
             case {"kwargs": {"args": str(args), "kwargs": str(kwargs)} as task} if is_celery:
-                text = _any_text(f"{function}({celery_arguments(args, kwargs)})")
-                if _may_show_message(task.get("message"), args, kwargs):
-                    return format_html(folded, text, pretty(stored))
+                text = _encodable_text_block(f"{function}({join_celery_reprs(args, kwargs)})")
+                if _has_no_masked_arguments(task.get("message"), args, kwargs):
+                    return format_html(folded, text, json_block(stored))
                 return text
             case {"args": list(args), "kwargs": dict(kwargs)}:
-                return format_html(folded, _any_text(call_text(function, args, kwargs)), pretty(stored))
-    return pretty(stored)
+                return format_html(
+                    folded, _encodable_text_block(format_call(function, args, kwargs)), json_block(stored)
+                )
+    return json_block(stored)
 
 
-def _may_show_message(message: Any, args: str, kwargs: str) -> bool:
+def _has_no_masked_arguments(message: Any, args: str, kwargs: str) -> bool:
     """Whether the sender is known not to have masked any arguments with ``argsrepr`` or ``kwargsrepr``."""
     try:
-        from django_backwave.contrib.celery.argument_reprs import are_celerys_own
+        from django_backwave.contrib.celery.argument_reprs import are_default_reprs
 
-        return are_celerys_own(json.loads(message)["body"], args, kwargs)
+        return are_default_reprs(json.loads(message)["body"], args, kwargs)
     except (ImportError, LookupError, TypeError, ValueError):  # this process may lack Celery
         return False
 
 
-def celery_arguments(args: str, kwargs: str) -> str:
+def join_celery_reprs(args: str, kwargs: str) -> str:
     """Join Celery's reprs of a task's args and kwargs into one argument list."""
     if args[:1] + args[-1:] in ("()", "[]"):
         args = args[1:-1].removesuffix(",")
     return ", ".join(filter(None, [args, "" if kwargs == "{}" else f"**{kwargs}"]))
 
 
-def _any_text(text: str) -> SafeString:
-    return block(text.encode(errors="backslashreplace").decode())  # UTF-8 can't encode a lone surrogate
+def _encodable_text_block(text: str) -> SafeString:
+    return text_block(text.encode(errors="backslashreplace").decode())  # UTF-8 can't encode a lone surrogate
 
 
-def block(text: str) -> SafeString:
+def text_block(text: str) -> SafeString:
     """Render preformatted text in a scrollable box that can take keyboard focus."""
     return format_html('<pre class="bw-pre" tabindex="0">{}</pre>', text)
 
 
-def hidden(permission: str) -> SafeString:
+def hidden_placeholder(permission: str) -> SafeString:
     """Return the placeholder for a value that the user may not see."""
     text = _("hidden: needs the permission %(permission)s") % {"permission": permission}
     return format_html('<span class="bw-hidden">{}</span>', text)
 
 
-def listed(values: Iterable[str], *, most: int = 5) -> SafeString | str:
+def name_list(values: Iterable[str], *, most: int = 5) -> SafeString | str:
     """Render the first ``most`` names, followed by "and N more"."""
     names = list(values)
     shown = format_html_join(", ", "<code>{}</code>", ((name,) for name in names[:most]))
     rest = len(names) - most
     if rest <= 0:
-        return shown or NOTHING
+        return shown or NO_VALUE
     return format_html("{} {}", shown, and_more(rest))
 
 
@@ -293,7 +300,7 @@ def and_more(count: int) -> str:
     return ngettext("and %(count)d more", "and %(count)d more", count) % {"count": count} if count > 0 else ""
 
 
-def unknown(name: Name) -> str:
+def unknown_name_warning(name: TypedName) -> str:
     """Return the warning about an unknown name, with the closest known name if there is one."""
     if name.nearest is None:
         return _("“%(name)s” is not a known name. Check the spelling.") % {"name": name.text}
@@ -303,10 +310,10 @@ def unknown(name: Name) -> str:
 
 def name_and_queue(job: Job) -> SafeString:
     """Return a job's name with its queue below, which saves the lists a column."""
-    return two_lines(job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
+    return two_lines(render_job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
 
 
-def gap(figures: Figures) -> str:
+def missing_metrics_message(figures: Metrics) -> str:
     """Return the message that explains why a database's metrics are missing."""
     if figures.timed_out:
         text = _(
@@ -315,4 +322,4 @@ def gap(figures: Figures) -> str:
         )
     else:
         text = _("A read of the database %(database)s failed. Run manage.py backwave_doctor for the cause.")
-    return text % {"database": figures.using, "seconds": TIME_LIMIT}
+    return text % {"database": figures.using, "seconds": STATEMENT_TIMEOUT_SECONDS}

@@ -5,26 +5,26 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
 from django_backwave.client.notes import Word
-from django_backwave.core.outcome import short_class
-from django_backwave.core.user_input import exact_name
+from django_backwave.core.outcome import short_class_name
+from django_backwave.core.user_input import look_up_exact_name
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import job_list
 
 
-def for_error(typed: str, visible: QuerySet[Job]) -> str:
+def error_hint(typed: str, visible: QuerySet[Job]) -> str:
     """Return a hint about an error class, or "" if recent jobs did fail with that class."""
     paths = job_list.recent_errors(visible)
-    classes = {short_class(path) for path in paths}
+    classes = {short_class_name(path) for path in paths}
     if typed in classes or typed in paths:
         return ""
-    name = exact_name(typed, classes)
+    name = look_up_exact_name(typed, classes)
     if name.nearest:
-        return display.unknown(name)
+        return display.unknown_name_warning(name)
     text = _("No recent job has failed with “%(error)s”. Type the whole name of the class, as rows show it.")
     return text % {"error": typed}
 
 
-def for_tag(typed: str, visible: QuerySet[Job]) -> str:
+def tag_hint(typed: str, visible: QuerySet[Job]) -> str:
     """Return a hint about a tag, or "" if some job has that tag."""
     if job_list.has_tag(visible, *Word.parse(typed)):
         return ""

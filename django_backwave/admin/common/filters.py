@@ -14,13 +14,13 @@ from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
 from django_backwave.core import bridge
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.latches import Side
 from django_backwave.core.states import JobState, ReadyPhase
-from django_backwave.core.user_input import cleaned, ids_in, read_name
+from django_backwave.core.user_input import clean_input, find_job_ids, read_name
 from django_backwave.models import Key, Latch, Tag
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.store.database import clock
@@ -35,33 +35,33 @@ if TYPE_CHECKING:
     from django_backwave.store.reads import failures as failure_reads
     from django_backwave.store.reads import generations, lookups, relatives
 else:
-    discovery = later("client.discovery")
-    display = later("admin.common.display")
-    failure_reads = later("store.reads.failures")
-    used_features = later("admin.common.used_features")
-    generations = later("store.reads.generations")
-    empty_list_hints = later("admin.common.empty_list_hints")
-    latch_reads = later("monitoring.reads.latches")
-    lookups = later("store.reads.lookups")
-    name_reads = later("operations.names")
-    notes = later("client.notes")
-    payload = later("client.payload")
-    ready_phases = later("monitoring.reads.ready_phases")
-    registry = later("client.registry")
-    relatives = later("store.reads.relatives")
-    tag_store = later("store.common.tags")
+    discovery = lazy_module("client.discovery")
+    display = lazy_module("admin.common.display")
+    failure_reads = lazy_module("store.reads.failures")
+    used_features = lazy_module("admin.common.used_features")
+    generations = lazy_module("store.reads.generations")
+    empty_list_hints = lazy_module("admin.common.empty_list_hints")
+    latch_reads = lazy_module("monitoring.reads.latches")
+    lookups = lazy_module("store.reads.lookups")
+    name_reads = lazy_module("operations.names")
+    notes = lazy_module("client.notes")
+    payload = lazy_module("client.payload")
+    ready_phases = lazy_module("monitoring.reads.ready_phases")
+    registry = lazy_module("client.registry")
+    relatives = lazy_module("store.reads.relatives")
+    tag_store = lazy_module("store.common.tags")
 
 #: The maximum number of autocomplete suggestions for a filter.
-MOST_SUGGESTIONS = 200
+MAX_SUGGESTIONS = 200
 
 #: The maximum number of queues that the queue filter offers as links.
-MOST_LINKS = 15
+MAX_QUEUE_LINKS = 15
 
 #: The maximum number of jobs that the tag filter lists.
-MOST_TAGGED = 1_000
+MAX_TAGGED_JOBS = 1_000
 
 #: The maximum number of jobs that the key filter lists.
-MOST_KEYED = 1_000
+MAX_KEYED_JOBS = 1_000
 
 PHASES = {phase.value: phase for phase in ReadyPhase}
 
@@ -81,14 +81,16 @@ class TypedFilter(admin.SimpleListFilter):
 
     template = "admin/django_backwave/typed_filter.html"
     lookup = "exact"
-    longest = NAME_LENGTH
-    feature: type[Model] | None = None  # the filter is left out while this table has no rows
+    max_length = NAME_LENGTH
+    feature_model: type[Model] | None = None  # the filter is left out while this table has no rows
     is_common = False  # the other filters are folded away under "More filters" unless they are in use
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return one entry, so that Django shows the filter at all."""
         site = model_admin.admin_site.name
-        is_unused = self.feature is not None and used_features.is_unused(request, self.feature, site=site)
+        is_unused = self.feature_model is not None and used_features.is_unused(
+            request, self.feature_model, site=site
+        )
         return [] if is_unused and self.parameter_name not in request.GET else [("", "")]
 
     def value(self) -> str | None:
@@ -98,21 +100,21 @@ class TypedFilter(admin.SimpleListFilter):
 
     def clean(self, typed: str) -> str:
         """Strip what pasting adds, such as quotes and spaces."""
-        return typed if typed == cleaned(typed) else read_name(typed, self.known).text
+        return typed if typed == clean_input(typed) else read_name(typed, self.known_values).text
 
     @property
     def problem(self) -> str:
         """The error message for an invalid value, or "" if the value is valid."""
         value = self.value()
-        if value is None or not (rule := self.broken_rule(value)):
+        if value is None or not (rule := self.validation_error(value)):
             return ""
         text = _("The filter by %(filter)s can't use %(value)s. %(rule)s")
-        return text % {"filter": self.title, "value": payload.shown(value), "rule": rule}
+        return text % {"filter": self.title, "value": payload.short_repr(value), "rule": rule}
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Return the reason why a value is invalid, or "" if it is valid."""
-        if "\0" in value or len(value) > self.longest:
-            return _("Type plain text of at most %(most)d characters.") % {"most": self.longest}
+        if "\0" in value or len(value) > self.max_length:
+            return _("Type plain text of at most %(most)d characters.") % {"most": self.max_length}
         return ""
 
     def condition(self, value: str) -> Q:
@@ -125,12 +127,12 @@ class TypedFilter(admin.SimpleListFilter):
             return queryset
         return queryset.none() if self.problem else queryset.filter(self.condition(value))
 
-    def hint(self, value: str, visible: QuerySet[Any]) -> str:
+    def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Return a spelling hint for a value that matched no rows, or "" if there is no likely typo."""
-        if self.lookup == "contains" and any(value in each for each in self.known):
+        if self.lookup == "contains" and any(value in each for each in self.known_values):
             return ""
-        name = read_name(value, self.known)
-        return display.unknown(name) if name.nearest else ""
+        name = read_name(value, self.known_values)
+        return display.unknown_name_warning(name) if name.nearest else ""
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
         """Yield all fields of the form if this is its first filter, and otherwise nothing.
@@ -141,27 +143,27 @@ class TypedFilter(admin.SimpleListFilter):
         if self is filters[0]:
             common = [spec for spec in filters if spec.is_common or spec.value()] or filters
             yield {
-                "shown": [spec.field(changelist) for spec in common],
-                "folded": [spec.field(changelist) for spec in filters if spec not in common],
+                "shown": [spec.field_context(changelist) for spec in common],
+                "folded": [spec.field_context(changelist) for spec in filters if spec not in common],
             }
 
-    def field(self, changelist: ChangeList) -> dict[str, Any]:
+    def field_context(self, changelist: ChangeList) -> dict[str, Any]:
         """Return the template context for this filter's field."""
         return {
             "spec": self,
             "name": self.parameter_name,
             "value": self.value() or "",
-            "suggestions": sorted(self.known)[:MOST_SUGGESTIONS],
-            "links": self.links(changelist),
+            "suggestions": sorted(self.known_values)[:MAX_SUGGESTIONS],
+            "links": self.suggestion_links(changelist),
             "clear": changelist.get_query_string(remove=[str(self.parameter_name)]),
         }
 
-    def links(self, changelist: ChangeList) -> list[tuple[str, str]]:
+    def suggestion_links(self, changelist: ChangeList) -> list[tuple[str, str]]:
         """Return the suggested values to show as links, each with its URL."""
         return []
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """Values that are likely to exist, found without reading many rows."""
         return ()
 
@@ -176,10 +178,10 @@ class StateFilter(TypedFilter):
 
     def clean(self, typed: str) -> str:
         """Also accept the spellings of a state that code and ``backwave_status`` use."""
-        label = cleaned(typed).lower().replace("_", "-").replace(" ", "-")
+        label = clean_input(typed).lower().replace("_", "-").replace(" ", "-")
         return label if label in STATES else typed.strip()
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Reject a value that is not a state or a phase."""
         return "" if value in STATES else _("Choose one of: %(states)s.") % {"states": ", ".join(STATES)}
 
@@ -199,7 +201,7 @@ class ErrorFilter(TypedFilter):
     parameter_name = "error"
     is_common = True
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Accept only a class name, because an error's message may be secret."""
         return (
             ""
@@ -211,9 +213,9 @@ class ErrorFilter(TypedFilter):
         """Select the jobs that failed with this error class."""
         return failure_reads.failed_with(value)
 
-    def hint(self, value: str, visible: QuerySet[Any]) -> str:
+    def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Compare the value with the errors of recent jobs."""
-        return empty_list_hints.for_error(value, visible)
+        return empty_list_hints.error_hint(value, visible)
 
 
 class QueueFilter(TypedFilter):
@@ -224,16 +226,18 @@ class QueueFilter(TypedFilter):
     is_common = True
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """The known queues. BackWave's internal queues are included only while they have ready jobs."""
         using = jobs_database()
-        ready = {queue for queue, _priority in lookups.ready_tracks(limit=MOST_SUGGESTIONS, using=using)}
+        ready = {
+            queue for queue, _priority in lookups.ready_queue_priorities(limit=MAX_SUGGESTIONS, using=using)
+        }
         return name_reads.known_queues(using) - (set(bridge.QUEUES) - ready)
 
-    def links(self, changelist: ChangeList) -> list[tuple[str, str]]:
+    def suggestion_links(self, changelist: ChangeList) -> list[tuple[str, str]]:
         """Offer the queues of the listed rows first, then the other known ones."""
         listed = sorted(row.queue for row in changelist.result_list)
-        queues = sorted(list(dict.fromkeys([*listed, *sorted(self.known)]))[:MOST_LINKS])
+        queues = sorted(list(dict.fromkeys([*listed, *sorted(self.known_values)]))[:MAX_QUEUE_LINKS])
         return [(queue, changelist.get_query_string({"queue": queue})) for queue in queues]
 
 
@@ -246,7 +250,7 @@ class NameFilter(TypedFilter):
     lookup = "contains"
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """The job names that are known."""
         return name_reads.known_names(jobs_database())
 
@@ -267,12 +271,12 @@ class ExactNameFilter(TypedFilter):
 
     def condition(self, value: str) -> Q:
         """Select the jobs with this name or one of its aliases."""
-        return named(value)
+        return name_equals(value)
 
 
-def named(name: str) -> Q:
+def name_equals(name: str) -> Q:
     """Return the condition that a job has this name or one of its aliases."""
-    return Q(name__in=discovery.names_of(name))
+    return Q(name__in=discovery.name_and_aliases(name))
 
 
 def name_contains(text: str) -> Q:
@@ -287,8 +291,8 @@ class TagFilter(TypedFilter):
 
     title = _("tag")
     parameter_name = "tag"
-    feature = Tag
-    longest = TAG_KEY_LENGTH + len("=") + TAG_VALUE_LENGTH
+    feature_model = Tag
+    max_length = TAG_KEY_LENGTH + len("=") + TAG_VALUE_LENGTH
 
     def clean(self, typed: str) -> str:
         """Strip only whitespace, because a tag may contain quotes."""
@@ -296,27 +300,27 @@ class TagFilter(TypedFilter):
 
     def condition(self, value: str) -> Q:
         """Select all jobs with this tag, without the cap that ``queryset()`` applies to the list."""
-        return Q(pk__in=tag_store.ids_with(*notes.Word.parse(value)))
+        return Q(pk__in=tag_store.tagged_ids_subquery(*notes.Word.parse(value)))
 
-    def hint(self, value: str, visible: QuerySet[Any]) -> str:
+    def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Explain the tag syntax if no job has this tag."""
-        return empty_list_hints.for_tag(value, visible)
+        return empty_list_hints.tag_hint(value, visible)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Select the newest jobs with this tag, and tell the user if the list is capped."""
         value = self.value()
         if value is None or self.problem:
             return super().queryset(request, queryset)
-        jobs = jobs_tagged(value)
-        if len(jobs) == MOST_TAGGED:
+        jobs = job_ids_with_tag(value)
+        if len(jobs) == MAX_TAGGED_JOBS:
             text = _("Only the newest %(most)s jobs with this tag are shown.")
-            messages.info(request, text % {"most": f"{MOST_TAGGED:,}"})
+            messages.info(request, text % {"most": f"{MAX_TAGGED_JOBS:,}"})
         return queryset.filter(pk__in=jobs)
 
 
-def jobs_tagged(text: str) -> list[UUID]:
+def job_ids_with_tag(text: str) -> list[UUID]:
     """Return the ids of the newest jobs with a tag such as ``vip`` or ``customer=7``."""
-    return tag_store.tagged(*notes.Word.parse(text), limit=MOST_TAGGED, using=jobs_database())
+    return tag_store.find_jobs_by_tag(*notes.Word.parse(text), limit=MAX_TAGGED_JOBS, using=jobs_database())
 
 
 class KeyFilter(TypedFilter):
@@ -324,7 +328,7 @@ class KeyFilter(TypedFilter):
 
     title = _("key")
     parameter_name = "key"
-    feature = Key
+    feature_model = Key
 
     def clean(self, typed: str) -> str:
         """Leave the value unchanged, because keys are compared byte for byte."""
@@ -333,16 +337,16 @@ class KeyFilter(TypedFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Select the jobs with this key, and tell the user if the list is capped."""
         value = self.value()
-        queue = cleaned(request.GET.get("queue", "")).replace("\0", "")
-        if value is not None and not self.problem and len(jobs_keyed(value, queue)) == MOST_KEYED:
+        queue = clean_input(request.GET.get("queue", "")).replace("\0", "")
+        if value is not None and not self.problem and len(job_ids_with_key(value, queue)) == MAX_KEYED_JOBS:
             text = _("Only %(most)s jobs with this key are shown. Choose a queue to see its newest ones.")
-            messages.info(request, text % {"most": f"{MOST_KEYED:,}"})
+            messages.info(request, text % {"most": f"{MAX_KEYED_JOBS:,}"})
         return super().queryset(request, queryset)
 
 
-def jobs_keyed(key: str, queue: str | None) -> list[UUID]:
+def job_ids_with_key(key: str, queue: str | None) -> list[UUID]:
     """Return the ids of jobs with a key, up to a cap. They are the newest only if a queue is given."""
-    return generations.with_key(key, queue or None, limit=MOST_KEYED, using=jobs_database())
+    return generations.job_ids_with_key(key, queue or None, limit=MAX_KEYED_JOBS, using=jobs_database())
 
 
 class ParentFilter(TypedFilter):
@@ -350,22 +354,22 @@ class ParentFilter(TypedFilter):
 
     title = _("parent")
     parameter_name = "parent"
-    feature = Latch
+    feature_model = Latch
     side = Side.CHILDREN
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Accept only one full job id, or the keyword "failed"."""
-        is_known = value.lower() in self.known or len(ids_in(value)[0]) == 1
+        is_known = value.lower() in self.known_values or len(find_job_ids(value)[0]) == 1
         return "" if is_known else str(_("Paste one full job id."))
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """The keywords that the filter accepts in place of an id."""
         return ("failed",) if self.side is Side.CHILDREN else ()
 
     def condition(self, value: str) -> Q:
         """Select the job's children, or its parents in ChildFilter."""
-        return related(value, self.side)
+        return relatives_condition(value, self.side)
 
 
 class ChildFilter(ParentFilter):
@@ -380,11 +384,13 @@ class ChildFilter(ParentFilter):
         return self.value() is not None
 
 
-def related(value: str, side: Side) -> Q:
+def relatives_condition(value: str, side: Side) -> Q:
     """Return the condition of a filter by parent or child."""
-    for job_id in ids_in(value)[0]:
-        return Q(pk__in=relatives.of(job_id, side, using=jobs_database()).values(side.value))
-    return Q(pk__in=latch_reads.held_by_failures(using=jobs_database()).values("pk"))
+    for job_id in find_job_ids(value)[0]:
+        return Q(
+            pk__in=relatives.latches_to_relatives(job_id, side, using=jobs_database()).values(side.value)
+        )
+    return Q(pk__in=latch_reads.jobs_held_by_failures(using=jobs_database()).values("pk"))
 
 
 class WorkerFilter(TypedFilter):
@@ -394,6 +400,6 @@ class WorkerFilter(TypedFilter):
     parameter_name = "worker"
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """The live workers."""
         return {worker.name for worker in lookups.live_workers(using=jobs_database())}

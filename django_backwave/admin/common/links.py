@@ -11,15 +11,15 @@ from django.utils.html import format_html
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.lazy_imports import lazy_module
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
 else:
-    display = later("admin.common.display")
+    display = lazy_module("admin.common.display")
 
 
-def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:
+def admin_url(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:
     """Return the URL of a page such as "job_change", or "" if the site doesn't have that page."""
     name, args = f"admin:django_backwave_{page}", [quote(key) for key in keys]
     try:
@@ -28,17 +28,17 @@ def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, An
         return ""
 
 
-def linked(url: str, text: Any) -> SafeString:
+def link_or_text(url: str, text: Any) -> SafeString:
     """Render text as a link, or as plain text if the URL is empty."""
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
 
 
 def job_link(job_id: UUID, site: str) -> SafeString:
     """Render a job's short id as a link to its page."""
-    return linked(address("job_change", job_id, site=site), display.short_id(job_id))
+    return link_or_text(admin_url("job_change", job_id, site=site), display.short_id(job_id))
 
 
-def back_or(request: HttpRequest, default: str) -> str:
+def next_url_or(request: HttpRequest, default: str) -> str:
     """Return the form's ``next`` URL if it is a local one, or else ``default``."""
     back = request.POST.get("next", "")
     return (

@@ -14,10 +14,10 @@ from django.db import connections
 from django.db.models import Model, Q, QuerySet
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 
 #: The maximum number of rows that one page scans for conditions that have no index.
-WINDOW = 50_000
+MAX_SCANNED_ROWS = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Position:
     pk: Any
     closed: bool = False
 
-    def token(self) -> str:
+    def to_token(self) -> str:
         """Encode the position for a page's URL."""
         at = "" if self.at is None else to_utc(self.at).isoformat().replace("+00:00", "Z")
         return f"{'=' if self.closed else ''}{at}~{self.pk}"
@@ -50,7 +50,7 @@ class Position:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Walk:
+class IndexWalk:
     """Describes how to page through rows in the order of an index.
 
     Attributes:
@@ -64,16 +64,16 @@ class Walk:
     key: str | None = None
     descending: bool = True
     tracks: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
-    rest: Q = field(default_factory=Q)
+    unindexed: Q = field(default_factory=Q)
     cut_at: int | None = None
 
-    def order(self, *, forward: bool) -> list[Any]:
+    def ordering(self, *, forward: bool) -> list[Any]:
         """Return the arguments for ``order_by()``, for paging forward or backward."""
         descending = self.descending is forward
         pk = "-pk" if descending else "pk"
-        return [by_instant(self.key, descending=descending), pk] if self.key else [pk]
+        return [timestamp_order(self.key, descending=descending), pk] if self.key else [pk]
 
-    def side(self, position: Position, *, beyond: bool, forward: bool) -> Q:
+    def keyset_condition(self, position: Position, *, beyond: bool, forward: bool) -> Q:
         """Return the condition for the rows ``beyond`` a position, or for those up to and including it."""
         falling = (self.descending is forward) is beyond
         strict = "lt" if falling else "gt"
@@ -86,11 +86,11 @@ class Walk:
             Q(**{f"{self.key}__{strict}": position.at}) | by_key
         )
 
-    def position(self, row: Model) -> Position:
+    def position_of(self, row: Model) -> Position:
         """Return a row's position."""
         return Position(getattr(row, self.key) if self.key else None, row.pk)
 
-    def rank(self, position: Position) -> tuple[Any, Any]:
+    def sort_key(self, position: Position) -> tuple[Any, Any]:
         """Return the sort key by which positions from several tracks are merged."""
         return (None if position.at is None else to_utc(position.at), position.pk)
 
@@ -109,50 +109,54 @@ class Page:
 
 
 def read_page(
-    rows: QuerySet[Any], walk: Walk, *, size: int, start: Position | None = None, forward: bool = True
+    rows: QuerySet[Any], walk: IndexWalk, *, size: int, start: Position | None = None, forward: bool = True
 ) -> Page:
     """Return the page that begins beyond ``start``, or the one that ends before it."""
-    found, stop = _read(rows, walk, size=size, start=start, forward=forward)
+    found, stop = _read_rows(rows, walk, size=size, start=start, forward=forward)
     if not forward and len(found) < size and stop is None:
         # Paging backward has reached the start. Show a full first page, if one scan can fill it.
         first_page = read_page(rows, walk, size=size)
         if first_page.searched_to is None:
             return first_page
-    more = walk.position(found[size - 1]) if len(found) > size else stop
+    more = walk.position_of(found[size - 1]) if len(found) > size else stop
     searched_to = stop if len(found) <= size else None
     # From an empty page, paging back starts with the row at which this page started.
-    back = walk.position(found[0]) if found else start and replace(start, closed=not start.closed)
+    back = walk.position_of(found[0]) if found else start and replace(start, closed=not start.closed)
     if forward:
         return Page(rows=found[:size], before=start and back, after=more, searched_to=searched_to)
     return Page(rows=found[:size][::-1], before=more, after=back, searched_to=searched_to)
 
 
-def _read(
-    rows: QuerySet[Any], walk: Walk, *, size: int, start: Position | None, forward: bool
+def _read_rows(
+    rows: QuerySet[Any], walk: IndexWalk, *, size: int, start: Position | None, forward: bool
 ) -> tuple[list[Any], Position | None]:
     """Return up to ``size + 1`` rows, and the position where the scan stopped if it reached its cap."""
-    tracks = [rows.filter(track).order_by(*walk.order(forward=forward)) for track in walk.tracks]
+    tracks = [rows.filter(track).order_by(*walk.ordering(forward=forward)) for track in walk.tracks]
     if start is not None:
-        tracks = [track.filter(walk.side(start, beyond=True, forward=forward)) for track in tracks]
+        tracks = [
+            track.filter(walk.keyset_condition(start, beyond=True, forward=forward)) for track in tracks
+        ]
     stop = None
-    if walk.rest:
-        stop = _window_end(tracks, walk, forward=forward)
+    if walk.unindexed:
+        stop = _find_scan_end(tracks, walk, forward=forward)
         if stop is not None:
-            tracks = [track.filter(walk.side(stop, beyond=False, forward=forward)) for track in tracks]
-        tracks = [track.filter(walk.rest) for track in tracks]
-    found = _merged(rows, tracks, walk, size=size + 1, forward=forward) if tracks else []
+            tracks = [
+                track.filter(walk.keyset_condition(stop, beyond=False, forward=forward)) for track in tracks
+            ]
+        tracks = [track.filter(walk.unindexed) for track in tracks]
+    found = _merge_tracks(rows, tracks, walk, size=size + 1, forward=forward) if tracks else []
     return found, stop
 
 
-def _merged(
-    rows: QuerySet[Any], tracks: Sequence[QuerySet[Any]], walk: Walk, *, size: int, forward: bool
+def _merge_tracks(
+    rows: QuerySet[Any], tracks: Sequence[QuerySet[Any]], walk: IndexWalk, *, size: int, forward: bool
 ) -> list[Any]:
     """Merge the tracks, and return the first ``size`` rows."""
     if len(tracks) == 1:
         return list(tracks[0][:size])
     # Read only the positions first, and then load only the rows that will be shown.
-    positions = _places([track[:size] for track in tracks], walk)
-    positions.sort(key=walk.rank, reverse=walk.descending is forward)
+    positions = _read_positions([track[:size] for track in tracks], walk)
+    positions.sort(key=walk.sort_key, reverse=walk.descending is forward)
     found = {row.pk: row for row in rows.filter(pk__in=[each.pk for each in positions[:size]])}
     shown = [(found[each.pk], each) for each in positions[:size] if each.pk in found]
     for row, position in shown:
@@ -161,20 +165,20 @@ def _merged(
     return [row for row, _ in shown]
 
 
-def _window_end(tracks: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) -> Position | None:
+def _find_scan_end(tracks: Sequence[QuerySet[Any]], walk: IndexWalk, *, forward: bool) -> Position | None:
     """Return the position where the scan must stop, or None if every track ends before its cap.
 
     The tracks share ``MAX_SCANNED_ROWS`` equally, and the first track to use up its share stops the scan.
     """
     if not tracks:
         return None
-    last = max(1, WINDOW // len(tracks)) - 1
-    ends = _places([track[last : last + 1] for track in tracks], walk)
+    last = max(1, MAX_SCANNED_ROWS // len(tracks)) - 1
+    ends = _read_positions([track[last : last + 1] for track in tracks], walk)
     nearest = max if walk.descending is forward else min
-    return nearest(ends, key=walk.rank) if ends else None
+    return nearest(ends, key=walk.sort_key) if ends else None
 
 
-def _places(slices: Sequence[QuerySet[Any]], walk: Walk) -> list[Position]:
+def _read_positions(slices: Sequence[QuerySet[Any]], walk: IndexWalk) -> list[Position]:
     """Return the positions of the rows in sliced querysets, with one UNION query if the database can."""
     keys = [rows.values_list(*filter(None, (walk.key, "pk"))) for rows in slices]
     if connections[keys[0].db].features.supports_slicing_ordering_in_compound and len(keys) > 1:
@@ -182,7 +186,7 @@ def _places(slices: Sequence[QuerySet[Any]], walk: Walk) -> list[Position]:
     return [Position(values[0] if walk.key else None, values[-1]) for each in keys for values in each]
 
 
-class FirstPage(Paginator):  # type: ignore[type-arg] # not generic at run time
+class FirstPagePaginator(Paginator):  # type: ignore[type-arg] # not generic at run time
     """A paginator for Django's autocomplete that returns only the first page, and so needs no COUNT."""
 
     @property

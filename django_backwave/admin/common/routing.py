@@ -13,13 +13,13 @@ from django.db.models import Model
 from django_backwave import conf, shards
 
 #: The apps for authentication, permissions and the admin log. Their routing must not change.
-_ACCESS_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
+_AUTH_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
 
-#: Inside ``using_database``, a 1-tuple with the earlier ``conf.chosen`` (which may be None). Otherwise None.
-_before: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
+#: Inside ``using_database``, a 1-tuple with the earlier ``conf.block_database`` (which may be None). Otherwise None.
+_original_choice: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
 
 
-class _Router:
+class _AdminRouter:
     """A database router that is active only inside ``using_database``.
 
     A project's router may send every model to ``current_shard()``, where the same user id belongs to another
@@ -33,43 +33,43 @@ class _Router:
         return self._route(router.db_for_write, model, hints)
 
     def _route(self, ask: Any, model: type[Model], hints: dict[str, Any]) -> str | None:
-        if _before.get() is None:
+        if _original_choice.get() is None:
             return None
         if model._meta.app_label == "django_backwave":
-            return conf.chosen.get() or None
+            return conf.block_database.get() or None
         if (
-            model._meta.app_label in _ACCESS_APPS
+            model._meta.app_label in _AUTH_APPS
             or issubclass(model, AbstractBaseUser | AbstractBaseSession)
             or isinstance(hints.get("instance"), AbstractBaseUser)  # user.profile
         ):
-            with outside():
+            with original_routing():
                 return str(ask(model, **hints))
         return None
 
 
-_ROUTER = _Router()
+_ROUTER = _AdminRouter()
 
 
 @contextmanager
-def working_on(alias: str) -> Iterator[None]:
+def using_database(alias: str) -> Iterator[None]:
     """Use an alias as the jobs' database within a block."""
     if _ROUTER not in router.routers:
         router.routers = [_ROUTER, *router.routers]
-    token = _before.set(_before.get() or (conf.chosen.get(),))
+    token = _original_choice.set(_original_choice.get() or (conf.block_database.get(),))
     try:
         with shards.in_database(alias):
             yield
     finally:
-        _before.reset(token)
+        _original_choice.reset(token)
 
 
 @contextmanager
-def outside() -> Iterator[None]:
+def original_routing() -> Iterator[None]:
     """Suspend ``using_database`` within a block, which restores the request's original routing."""
-    (alias,) = _before.get() or (conf.chosen.get(),)
-    chosen, before = conf.chosen.set(alias), _before.set(None)
+    (alias,) = _original_choice.get() or (conf.block_database.get(),)
+    chosen, before = conf.block_database.set(alias), _original_choice.set(None)
     try:
         yield
     finally:
-        _before.reset(before)
-        conf.chosen.reset(chosen)
+        _original_choice.reset(before)
+        conf.block_database.reset(chosen)

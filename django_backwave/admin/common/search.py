@@ -18,40 +18,44 @@ from django.db.models.lookups import Contains, IsNull, Regex
 from django_backwave.client.notes import Word
 from django_backwave.core import celery
 from django_backwave.core.jsontext import encode_json
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.models import Tag
-from django_backwave.models.fields import as_text
+from django_backwave.models.fields import select_raw_text
 
 #: Longer input is assumed to be a log line or a list of ids, and is not searched for as a value.
-LONGEST = 400
+MAX_SEARCH_LENGTH = 400
 
 #: A phrase of up to this many words also matches jobs that contain the words separately.
-MOST_WORDS = 4
+MAX_SEARCH_WORDS = 4
 
 # Word boundaries, so that 4711 doesn't match 47110, 0.4711, 4711.5 or the middle of a UUID.
-_BEFORE = r"(?:(?<![0-9a-z]{0})(?<![0-9]\.{0})|(?<=\\[nrt]{0}))"
-_AFTER = r"(?![0-9a-z]|\.[0-9]|-(?:[0-9a-f]{4}-){0,2}[0-9a-f]{12})"
+_WORD_START = r"(?:(?<![0-9a-z]{0})(?<![0-9]\.{0})|(?<=\\[nrt]{0}))"
+_WORD_END = r"(?![0-9a-z]|\.[0-9]|-(?:[0-9a-f]{4}-){0,2}[0-9a-f]{12})"
 
 
-def with_text(typed: str, *, secrets: bool) -> Q:
+def search_condition(typed: str, *, secrets: bool) -> Q:
     """Return the condition that a job contains the phrase or all its words, or an empty Q for unusable input.
 
     Without ``secrets``, the permission to see payloads, only the name is searched.
     """
-    text = cleaned(typed).removeprefix("#")
-    if not 0 < len(text) <= LONGEST or "\0" in text:
+    text = clean_input(typed).removeprefix("#")
+    if not 0 < len(text) <= MAX_SEARCH_LENGTH or "\0" in text:
         return Q()
 
     def having(word: str) -> Q:
-        return _in("name", word) | _with_value(word) if secrets else _in("name", word)
+        return (
+            _contains_word("name", word) | _payload_key_or_tag_contains(word)
+            if secrets
+            else _contains_word("name", word)
+        )
 
-    found = [having(each) for each in _spellings(text)]
-    if 1 < len(words := text.split()) <= MOST_WORDS:
+    found = [having(each) for each in _stored_spellings(text)]
+    if 1 < len(words := text.split()) <= MAX_SEARCH_WORDS:
         found.append(reduce(and_, (having(word.removeprefix("#") or word) for word in words)))
     return reduce(or_, found)
 
 
-def _spellings(text: str) -> list[str]:
+def _stored_spellings(text: str) -> list[str]:
     """Return the text and, if it is a UUID or a phone number, the other formats in which it may be stored."""
     spellings = [text]
     with suppress(ValueError):
@@ -61,42 +65,42 @@ def _spellings(text: str) -> list[str]:
     return list(dict.fromkeys(spellings))
 
 
-def _with_value(text: str) -> Q:
-    stored, tag, payload = encode_json(text)[1:-1], Word.parse(text), as_text("payload")
+def _payload_key_or_tag_contains(text: str) -> Q:
+    stored, tag, payload = encode_json(text)[1:-1], Word.parse(text), select_raw_text("payload")
     # A Celery task's payload starts with a truncated repr of its arguments. The full arguments are in the
     # message body, JSON-encoded three times. Skip the headers in between, whose numbers would match too.
     in_body = encode_json(json.dumps(json.dumps(text)[1:-1])[1:-1])[1:-1]
     beginning = Substr(payload, 1, StrIndex(payload, Value('"message":"')))
     body = Substr(payload, StrIndex(payload, Value(r"\"body\":")))
-    of_task = Q(schema=celery.SCHEMA) & (_in(beginning, stored) | _in(body, in_body))
-    of_job = ~Q(schema=celery.SCHEMA) & _in("payload", stored)
+    of_task = Q(schema=celery.SCHEMA) & (_contains_word(beginning, stored) | _contains_word(body, in_body))
+    of_job = ~Q(schema=celery.SCHEMA) & _contains_word("payload", stored)
     tags = Tag.objects.filter(
-        _in("value", text) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
+        _contains_word("value", text) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
     )
     # Avoid EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))
-    return of_job | of_task | _in("key", text) | is_tagged
+    return of_job | of_task | _contains_word("key", text) | is_tagged
 
 
-def _in(column: Any, text: str) -> Q:
+def _contains_word(column: Any, text: str) -> Q:
     """Return the condition that a column contains ``text`` as a whole word, ignoring case."""
     lowered = Lower(column, output_field=TextField())
     # LIKE is much faster than a regex, so it filters the rows first.
     part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
-    return Q(Contains(lowered, part)) & Q(Regex(lowered, _word(text)))
+    return Q(Contains(lowered, part)) & Q(Regex(lowered, _word_pattern(text)))
 
 
-def _word(text: str) -> str:
+def _word_pattern(text: str) -> str:
     """Return the regex for a word in a lowercased column. Some databases lowercase only ASCII letters."""
     first = re.split("[^0-9A-Za-z]", text)[0].lower()
-    rest = "".join(map(_letter, text[len(first) :]))
-    after = _AFTER if text[-1].isascii() and text[-1].isalnum() else ""
+    rest = "".join(map(_character_pattern, text[len(first) :]))
+    after = _WORD_END if text[-1].isascii() and text[-1].isalnum() else ""
     # The pattern must start with literal text, so the lookbehind for the boundary follows the first letters.
     # A lookbehind has a maximum length, so it covers at most 100 of them.
-    return (first[:100] + _BEFORE.format(first[:100]) + first[100:] if first else "") + rest + after
+    return (first[:100] + _WORD_START.format(first[:100]) + first[100:] if first else "") + rest + after
 
 
-def _letter(letter: str) -> str:
+def _character_pattern(letter: str) -> str:
     if letter == "=":  # the list shows an argument as order_id=4711
         return '(?:=|":"?)'
     cases = {letter.lower()} if letter.isascii() else {letter, letter.lower(), letter.upper()}

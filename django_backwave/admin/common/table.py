@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 #: The CSS classes of columns.
-TEXT = ""
-COUNT = "bw-count"
-BUTTONS = "bw-row-buttons"
+TEXT_COLUMN = ""
+COUNT_COLUMN = "bw-count"
+BUTTONS_COLUMN = "bw-row-buttons"
 
 
 class Table(NamedTuple):

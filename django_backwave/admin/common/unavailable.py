@@ -13,18 +13,18 @@ from django.utils.translation import gettext as _
 from django_backwave import system
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
-from django_backwave.store.database.errors import lock_timed_out, one_line
-from django_backwave.store.database.transactions import will_write
+from django_backwave.store.database.errors import is_lock_timeout, one_line_message
+from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 logger = get_logger("monitoring")
 
 
-def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) -> HttpResponse:
+def error_response(request: HttpRequest, site: AdminSite, alias: str, error: Exception) -> HttpResponse:
     """Log a database error, and return the 503 page that reports it."""
     line = "action=admin_unavailable database=%s error=%s: %s"
-    logger.warning(line, alias, type(error).__name__, one_line(error), exc_info=error)
+    logger.warning(line, alias, type(error).__name__, one_line_message(error), exc_info=error)
     request.current_app = site.name
-    is_locked = lock_timed_out(error)
+    is_locked = is_lock_timeout(error)
     title = (
         _("The database %(database)s is locked")
         if is_locked
@@ -33,13 +33,13 @@ def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) ->
     context = site.each_context(request) | {
         "title": title % {"database": alias},
         "database": alias,
-        "argument": system.quoted(alias),
+        "argument": system.shell_quote(alias),
         "is_locked": is_locked,
     }
     return TemplateResponse(request, "admin/django_backwave/unavailable.html", context, status=503).render()
 
 
-def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
+def handle_lock_timeout(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
     """Wrap a view so that a POST waits for SQLite's write lock, and a lock timeout gives the 503 page."""
 
     @wraps(view)
@@ -47,13 +47,13 @@ def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
         try:
             # Under ATOMIC_REQUESTS, the lock must be taken before the session and the user are read.
             if request.method == "POST":
-                will_write(jobs_database())
+                take_sqlite_write_lock(jobs_database())
             return view(request, *args, **kwargs)
         except OperationalError as error:
             # Under ATOMIC_REQUESTS the error must propagate, to roll back the request's transactions.
             in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
-            if in_transaction or not lock_timed_out(error):
+            if in_transaction or not is_lock_timeout(error):
                 raise
-            return page(request, site, jobs_database(), error)
+            return error_response(request, site, jobs_database(), error)
 
     return wrapper

@@ -12,13 +12,13 @@ from django_backwave.monitoring.reads import empty_tables
 from django_backwave.store.database.timeouts import time_limit
 
 #: A project uses a feature if its table has a row.
-_OPTIONAL: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
+_FEATURE_MODELS: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
 
 #: The timeout of the query that looks for empty tables.
-_TIME_LIMIT = 0.5
+_TIMEOUT_SECONDS = 0.5
 
 #: The last result for each database. Other apps' admin pages reuse it, so that they make no extra query.
-_unused: dict[str, set[type[Model]]] = {}
+_unused_by_database: dict[str, set[type[Model]]] = {}
 
 
 def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
@@ -26,13 +26,13 @@ def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
     using, state = jobs_database(), vars(request)
     # Use only a connection that is already open, so the admin index never waits for an unreachable database.
     is_open = connections[using].connection is not None
-    if is_open and "backwave_looked" not in state and _is_ours(request, site):
+    if is_open and "backwave_looked" not in state and _is_index_or_backwave_page(request, site):
         state["backwave_looked"] = True
-        _unused[using] = _look(using)
-    return model in _unused.get(using, ())
+        _unused_by_database[using] = _find_unused_models(using)
+    return model in _unused_by_database.get(using, ())
 
 
-def _is_ours(request: HttpRequest, site: str) -> bool:
+def _is_index_or_backwave_page(request: HttpRequest, site: str) -> bool:
     """Whether the request is for this site's index or for one of its BackWave pages."""
     if (match := request.resolver_match) is None or match.namespaces[-1:] != [site]:
         return False
@@ -40,7 +40,7 @@ def _is_ours(request: HttpRequest, site: str) -> bool:
     return match.url_name == "index" or any(each.startswith("django_backwave") for each in names)
 
 
-def _look(using: str) -> set[type[Model]]:
-    with suppress(DatabaseError, InterfaceError), time_limit(_TIME_LIMIT, using):
-        return empty_tables.empty(_OPTIONAL, using=using)
+def _find_unused_models(using: str) -> set[type[Model]]:
+    with suppress(DatabaseError, InterfaceError), time_limit(_TIMEOUT_SECONDS, using):
+        return empty_tables.find_empty_models(_FEATURE_MODELS, using=using)
     return set()

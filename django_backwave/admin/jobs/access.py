@@ -9,36 +9,36 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 
-from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.base import OPERATE_PERMISSION, VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.common.filters import StateFilter
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.models import Job
 
 if TYPE_CHECKING:
     from django_backwave.admin.jobs import list_cells as job_rows
     from django_backwave.admin.jobs import operations
 else:
-    job_rows = later("admin.jobs.list_cells")
-    operations = later("admin.jobs.operations")
+    job_rows = lazy_module("admin.jobs.list_cells")
+    operations = lazy_module("admin.jobs.operations")
 
 #: The columns that need ``view_payload``. They can also be large, so lists never load them.
-_SECRET = ("payload", "output", "cause", "headers")
+_SECRET_FIELDS = ("payload", "output", "cause", "headers")
 
 
-class JobAccess(ReadOnlyAdmin):
+class BaseJobAdmin(ReadOnlyAdmin):
     """The base class of ``JobAdmin``, with the permission checks that the other job modules use."""
 
-    list_defer = _SECRET
+    list_defer = _SECRET_FIELDS
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Job]:
         """Don't load arguments, outputs and causes for users who may not see them."""
         jobs = super().get_queryset(request)
-        return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET)
+        return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET_FIELDS)
 
-    def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.Details]:
+    def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.RowDetails]:
         """Return the extra data for list rows. Secrets are included only for jobs that the user may open."""
         secrets = request.user.has_perm(VIEW_PAYLOAD)
-        return job_rows.details(
+        return job_rows.load_row_details(
             jobs,
             may_read=lambda job: secrets and self.has_view_permission(request, job),
             visible=self.get_queryset(request),
@@ -51,11 +51,11 @@ class JobAccess(ReadOnlyAdmin):
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         """Whether the user may cancel."""
-        return operations.CANCEL.allowed(request)
+        return operations.CANCEL.is_permitted(request)
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
         """Whether the user may requeue."""
-        return operations.REQUEUE.allowed(request)
+        return operations.REQUEUE.is_permitted(request)
 
     def has_discard_permission(self, request: HttpRequest) -> bool:
         """Whether the user may discard: whoever may cancel, because a discarded job ends cancelled."""
@@ -63,7 +63,7 @@ class JobAccess(ReadOnlyAdmin):
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
         """Whether the user may reschedule jobs and change them."""
-        return request.user.has_perm(OPERATE)
+        return request.user.has_perm(OPERATE_PERMISSION)
 
     def allows(self, request: HttpRequest, operation: operations.Operation) -> bool:
         """Whether the user may perform an operation, according to the overridable methods above."""
@@ -77,6 +77,6 @@ class JobAccess(ReadOnlyAdmin):
 
     def visible(self, request: HttpRequest) -> Q:
         """Return the condition for the visible jobs. It is empty unless ``get_queryset`` is overridden."""
-        if type(self).get_queryset is JobAccess.get_queryset:
+        if type(self).get_queryset is BaseJobAdmin.get_queryset:
             return Q()
         return Q(pk__in=self.get_queryset(request).order_by().values("pk"))

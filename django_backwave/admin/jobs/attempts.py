@@ -11,9 +11,9 @@ from django.utils.translation import gettext as _
 from django_backwave import conf
 from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
-from django_backwave.admin.jobs.tracebacks import shortened
-from django_backwave.base.durations import duration, seconds_between
-from django_backwave.base.timestamps import for_users
+from django_backwave.admin.jobs.tracebacks import shorten_traceback
+from django_backwave.base.durations import format_duration, seconds_between
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import SHUTDOWN_MESSAGES
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
@@ -22,16 +22,16 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.reads import lookups
 
 #: How often an open page polls while its job is running or about to start.
-OFTEN = 2
+FAST_POLL_SECONDS = 2
 
 #: How often an open page polls while its job waits.
-SELDOM = 10
+SLOW_POLL_SECONDS = 10
 
-_TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
+_LOG_LEVEL_TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AttemptPart:
+class AttemptDisplay:
     """One attempt, ready for the template. ``no_log`` explains why the attempt has no log."""
 
     number: int
@@ -45,26 +45,32 @@ class AttemptPart:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Attempts:
+class AttemptsSection:
     """A job's attempts, ready for the template.
 
     The page polls for ``latest`` every ``every`` seconds, and reloads when ``stage`` changes.
     """
 
-    latest: AttemptPart | None
-    earlier: list[AttemptPart]
+    latest: AttemptDisplay | None
+    earlier: list[AttemptDisplay]
     stage: str
     every: int | None
 
 
-def of(job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS) -> Attempts:
+def load_attempts(
+    job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS
+) -> AttemptsSection:
     """Read the newest attempts. Without ``secrets``, no messages, tracebacks and logs are read."""
-    history = {each.number: each for each in lookups.history(job.pk, secrets=secrets, most=most, using=using)}
-    parts = {number: _ended(each, now, secrets=secrets) for number, each in history.items()}
+    history = {
+        each.number: each for each in lookups.attempt_history(job.pk, secrets=secrets, most=most, using=using)
+    }
+    parts = {number: _display_ended_attempt(each, now, secrets=secrets) for number, each in history.items()}
     if display.state_of(job) is JobState.RUNNING:
-        parts.setdefault(job.attempt, _running(job, now))
+        parts.setdefault(job.attempt, _display_running_attempt(job, now))
     logs = (
-        {each.attempt: each.text for each in reads.newest(job.pk, most=most, using=using)} if secrets else {}
+        {each.attempt: each.text for each in reads.newest_logs(job.pk, most=most, using=using)}
+        if secrets
+        else {}
     )
     shown = [
         replace(parts[number], log=log_block(logs[number])) if number in logs else parts[number]
@@ -72,31 +78,33 @@ def of(job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_A
     ]
     if shown and not shown[0].log:
         ended = history.get(max(parts))
-        shown[0] = replace(shown[0], no_log=_why_no_log(ended, secrets=secrets))
+        shown[0] = replace(shown[0], no_log=_explain_missing_log(ended, secrets=secrets))
     stage = f"{job.state} {job.attempt}"
-    return Attempts(latest=next(iter(shown), None), earlier=shown[1:], stage=stage, every=_every(job, now))
+    return AttemptsSection(
+        latest=next(iter(shown), None), earlier=shown[1:], stage=stage, every=_poll_interval(job, now)
+    )
 
 
 def log_block(log: str) -> SafeString:
     """Render a log in a box, with its times in the current time zone."""
 
     def format_prefix(found: Any) -> str:
-        at = display.time_of_day(for_users(datetime.fromisoformat(found[1])))
-        return f'{at} <span class="bw-level bw-{_TONES.get(found[2], "plain")}">{found[2]}</span>'
+        at = display.time_of_day(to_project_datetime(datetime.fromisoformat(found[1])))
+        return f'{at} <span class="bw-level bw-{_LOG_LEVEL_TONES.get(found[2], "plain")}">{found[2]}</span>'
 
-    marked = mark_safe(text.START.sub(format_prefix, escape(log)))  # noqa: S308 - the log is escaped first
+    marked = mark_safe(text.RECORD_START.sub(format_prefix, escape(log)))  # noqa: S308 - the log is escaped first
     return format_html('<pre class="bw-pre bw-log" tabindex="0">{}</pre>', marked)
 
 
-def _why_no_log(ended: Attempt | None, *, secrets: bool) -> Any:
-    kept = conf.kept_logs()
+def _explain_missing_log(ended: Attempt | None, *, secrets: bool) -> Any:
+    kept = conf.log_storage_mode()
     has_succeeded = ended is not None and ended.outcome == AttemptOutcome.SUCCEEDED
     if (ended is not None and not ended.started_at) or (has_succeeded and kept == "off"):
         return ""
     if kept == "off":
         return _('Logs are not stored. Set BACKWAVE["LOGS"] to "failed" to see here what a job has logged.')
     if not secrets:
-        return format_html("{}: {}", _("Log"), display.hidden(VIEW_PAYLOAD))
+        return format_html("{}: {}", _("Log"), display.hidden_placeholder(VIEW_PAYLOAD))
     if has_succeeded and kept == "failed":
         return _('The log of a success is not kept, because BACKWAVE["LOGS"] is "failed".')
     if ended is None:
@@ -104,49 +112,53 @@ def _why_no_log(ended: Attempt | None, *, secrets: bool) -> Any:
     return _("No log lines. Those below the level of your loggers are not stored, and nor is print().")
 
 
-def _every(job: Job, now: datetime) -> int | None:
-    if conf.kept_logs() == "off":
+def _poll_interval(job: Job, now: datetime) -> int | None:
+    if conf.log_storage_mode() == "off":
         return None
     if job.finished_at is not None:  # poll briefly: the last log lines are written just after the outcome
-        return OFTEN if 0 <= seconds_between(job.finished_at, now) < 2 * OFTEN else None
-    is_near = display.state_of(job) is JobState.RUNNING or abs(seconds_between(now, job.due_at)) < SELDOM
-    return OFTEN if is_near else SELDOM
+        return (
+            FAST_POLL_SECONDS if 0 <= seconds_between(job.finished_at, now) < 2 * FAST_POLL_SECONDS else None
+        )
+    is_near = (
+        display.state_of(job) is JobState.RUNNING or abs(seconds_between(now, job.due_at)) < SLOW_POLL_SECONDS
+    )
+    return FAST_POLL_SECONDS if is_near else SLOW_POLL_SECONDS
 
 
-def _running(job: Job, now: datetime) -> AttemptPart:
-    facts = [(_("Started"), display.instant_and_relative(job.started_at, now))] if job.started_at else []
-    return AttemptPart(number=job.start_number, badge=display.state_badge(job), facts=facts)
+def _display_running_attempt(job: Job, now: datetime) -> AttemptDisplay:
+    facts = [(_("Started"), display.timestamp_and_relative(job.started_at, now))] if job.started_at else []
+    return AttemptDisplay(number=job.start_number, badge=display.state_badge(job), facts=facts)
 
 
-def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
+def _display_ended_attempt(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptDisplay:
     outcome = attempt.outcome
     tone = "bad" if outcome in FAILURES else "quiet"
     if outcome == AttemptOutcome.SUCCEEDED:
         tone = "good"
     facts: list[tuple[str, Any]] = [
-        (_("Started"), display.instant(attempt.started_at)),
-        (_("Ended"), display.instant_and_relative(attempt.finished_at, now)),
+        (_("Started"), display.timestamp(attempt.started_at)),
+        (_("Ended"), display.timestamp_and_relative(attempt.finished_at, now)),
     ]
     if attempt.started_at:
         ran = seconds_between(attempt.started_at, attempt.finished_at)
-        facts.append((_("Ran for"), duration(ran)))
+        facts.append((_("Ran for"), format_duration(ran)))
     facts.append((_("Worker"), attempt.worker))
-    traceback = shortened(attempt.traceback, message=attempt.message) if secrets else ""
-    return AttemptPart(
+    traceback = shorten_traceback(attempt.traceback, message=attempt.message) if secrets else ""
+    return AttemptDisplay(
         number=attempt.shown_number,
         badge=display.badge(attempt.get_outcome_display(), tone),
         facts=facts,
         error_class=attempt.error_class and vars(attempt)["error_path"],
-        message=_message(attempt, secrets=secrets),
-        traceback=traceback and display.block(traceback),
+        message=_render_message(attempt, secrets=secrets),
+        traceback=traceback and display.text_block(traceback),
     )
 
 
-def _message(attempt: Attempt, *, secrets: bool) -> Any:
+def _render_message(attempt: Attempt, *, secrets: bool) -> Any:
     if secrets and not attempt.error_class and attempt.message in SHUTDOWN_MESSAGES:
         return _("A shutdown of its worker interrupted this attempt.")
     if not attempt.error_class and attempt.outcome != AttemptOutcome.UNROUTABLE:
         return ""
     if not secrets:
-        return display.hidden(VIEW_PAYLOAD)
-    return attempt.message and display.block(attempt.message)
+        return display.hidden_placeholder(VIEW_PAYLOAD)
+    return attempt.message and display.text_block(attempt.message)

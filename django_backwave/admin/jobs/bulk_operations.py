@@ -33,41 +33,41 @@ from django_backwave.admin.common.filters import (
     StateFilter,
     TagFilter,
 )
-from django_backwave.admin.common.links import address
+from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs import confirm, outdated_generations
-from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.operations import (
     CANCEL,
     DISCARD,
     REQUEUE,
     Operation,
     actor_of,
-    counted,
-    discard_choices,
-    log,
-    requeue_choices,
-    tell_counts,
+    describe_counts,
+    parse_discard_form,
+    parse_requeue_form,
+    report_counts,
+    write_admin_log,
 )
-from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, instant_in
-from django_backwave.admin.jobs.wait_filters import WAITS, LaneFilter, WaitsFilter
+from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter, parse_timestamp
+from django_backwave.admin.jobs.wait_filters import WAIT_LABELS, LaneFilter, WaitsFilter
 from django_backwave.base.ids import new_id
-from django_backwave.base.timestamps import for_users
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
 from django_backwave.store.operate import bulk as store
 
 #: The maximum number of batches that one request changes.
-SLICES = 5
+MAX_BATCHES = 5
 
 #: The maximum number of scans in one request, including scans that find no matching job.
-LOOKS = 40
+MAX_SCANS = 40
 
 #: The checkboxes whose values are carried over from one request to the next.
-_BOXES = ("keep_failures", "spare_outdated", "spare_cancelled", "done")
+_CHECKBOXES = ("keep_failures", "spare_outdated", "spare_cancelled", "done")
 
 #: The filters that bulk operations support, each with its label. Any other filter disables the operations.
-KNOWN = {
+SUPPORTED_FILTERS = {
     str(each.parameter_name): (each, label)
     for each, label in (
         (StateFilter, gettext_lazy("State")),
@@ -84,7 +84,7 @@ KNOWN = {
 }
 
 #: For each operation: the page's title, a description of the effect, and the button's label.
-_TEXTS = {
+_PAGE_TEXTS = {
     CANCEL.verb: (
         gettext_lazy("Cancel all that match"),
         gettext_lazy(
@@ -113,12 +113,12 @@ _TEXTS = {
 }
 
 
-def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]:
+def operation_links(model_admin: BaseJobAdmin, request: HttpRequest) -> list[tuple[str, str]]:
     """Return the label and URL of each bulk operation to offer below the job list."""
     query = request.GET.copy()
     for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
         query.pop(name, None)
-    if (chosen := _chosen(query, request, model_admin)) is None:
+    if (chosen := _parse_selection(query, request, model_admin)) is None:
         return []
     state = JobState.WAITING if query.get("waits") else chosen.state
     offers = (
@@ -127,70 +127,86 @@ def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]
         (DISCARD, _("Discard all…"), state is None or state in GIVEN_UP),
     )
     return [
-        (label, _address(model_admin, operation, query))
+        (label, _operation_url(model_admin, operation, query))
         for operation, label, fits in offers
         if fits and model_admin.allows(request, operation)
     ]
 
 
-def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Operation) -> HttpResponse:
+def bulk_operation_view(
+    request: HttpRequest, model_admin: BaseJobAdmin, operation: Operation
+) -> HttpResponse:
     """Ask for confirmation on GET. On POST, run a few batches, and offer to continue if jobs remain."""
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
-    if (chosen := _chosen(request.GET, request, model_admin)) is None:
-        raise BadRequest(f"Only valid filters by {', '.join(KNOWN)} can select all matching jobs.")
+    if (chosen := _parse_selection(request.GET, request, model_admin)) is None:
+        raise BadRequest(
+            f"Only valid filters by {', '.join(SUPPORTED_FILTERS)} can select all matching jobs."
+        )
     if request.method != "POST":
-        if operation is CANCEL and _shuffles_ids(connections[jobs_database()]):
+        if operation is CANCEL and _has_uuid_order_bug(connections[jobs_database()]):
             text = _("This MariaDB release will miss some jobs. Upgrade it, or use cancel_matching().")
             messages.warning(request, text)
-        start, total = _start(operation, chosen)
-        return _page(request, model_admin, operation, chosen, total=total, before=start)
-    counts, before = _so_far(request.POST, operation)
+        start, total = _start_id_and_count(operation, chosen)
+        return _render_page(request, model_admin, operation, chosen, total=total, before=start)
+    counts, before = _read_progress(request.POST, operation)
     try:
-        step = _step(request, operation, chosen)
+        step = _batch_function(request, operation, chosen)
     except ValidationError as error:
         messages.error(request, " ".join(error.messages))
-        return _page(
-            request, model_admin, operation, chosen, total=_start(operation, chosen)[1], before=before
+        return _render_page(
+            request,
+            model_admin,
+            operation,
+            chosen,
+            total=_start_id_and_count(operation, chosen)[1],
+            before=before,
         )
-    results, before = _work(request, operation, step, before)
+    results, before = _run_batches(request, operation, step, before)
     counts += Counter(results.values())
     if before is not None:
-        return _page(request, model_admin, operation, chosen, counts=counts, before=before)
+        return _render_page(request, model_admin, operation, chosen, counts=counts, before=before)
     spared = [_("cancelled and expired jobs left out")] if "spare_cancelled" in request.POST else []
-    tell_counts(request, operation, counts, counted(operation, counts) + spared or [_("Nothing matched.")])
+    report_counts(
+        request, operation, counts, describe_counts(operation, counts) + spared or [_("Nothing matched.")]
+    )
     return HttpResponseRedirect(
-        address("job_changelist", site=model_admin.admin_site.name, query=request.GET)
+        admin_url("job_changelist", site=model_admin.admin_site.name, query=request.GET)
     )
 
 
-def _shuffles_ids(connection: Any) -> bool:
+def _has_uuid_order_bug(connection: Any) -> bool:
     """Whether the server sorts UUIDs by their last bytes (MDEV-29959), so that new ids don't sort last."""
     version = connection.mysql_version if getattr(connection, "mysql_is_mariadb", False) else ()
     return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
 
 
-def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callable[..., store.Slice]:
+def _batch_function(
+    request: HttpRequest, operation: Operation, chosen: _Selection
+) -> Callable[..., store.BatchResult]:
     """Return a function that runs the operation on one batch. Raises ValidationError for an invalid form."""
     options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
     if operation is CANCEL:
         return partial(store.cancel_step, chosen.where, **options)
     options["state"] = chosen.state
     if operation is DISCARD:
-        return partial(store.discard_step, chosen.where, **discard_choices(request.POST), **options)
+        return partial(store.discard_step, chosen.where, **parse_discard_form(request.POST), **options)
     spared = Q(state=JobState.CANCELLED.value) if "spare_cancelled" in request.POST else Q()
-    return partial(store.requeue_step, chosen.where & ~spared, **requeue_choices(request.POST), **options)
+    return partial(store.requeue_step, chosen.where & ~spared, **parse_requeue_form(request.POST), **options)
 
 
-def _work(
-    request: HttpRequest, operation: Operation, run_batch: Callable[..., store.Slice], before: UUID | None
+def _run_batches(
+    request: HttpRequest,
+    operation: Operation,
+    run_batch: Callable[..., store.BatchResult],
+    before: UUID | None,
 ) -> tuple[dict[UUID, Enum], UUID | None]:
     """Run one request's batches. Return their results and the id to continue from, or None if finished."""
     results: dict[UUID, Enum] = {}
     batches = scans = 0
-    while batches < SLICES and scans < LOOKS:
+    while batches < MAX_BATCHES and scans < MAX_SCANS:
         step = run_batch(before=before)
-        log(request, operation, step.results)
+        write_admin_log(request, operation, step.results)
         results |= step.results
         before = step.before
         if before is None:
@@ -201,17 +217,17 @@ def _work(
     return results, before
 
 
-def _page(
+def _render_page(
     request: HttpRequest,
-    model_admin: JobAccess,
+    model_admin: BaseJobAdmin,
     operation: Operation,
-    chosen: _Chosen,
+    chosen: _Selection,
     *,
-    total: store.Count | None = None,
+    total: store.MatchCount | None = None,
     counts: Counter[Enum] | None = None,
     before: UUID | None = None,
 ) -> HttpResponse:
-    title, effect, button = _TEXTS[operation.verb]
+    title, effect, button = _PAGE_TEXTS[operation.verb]
     context = {
         **model_admin.admin_site.each_context(request),
         "title": title,
@@ -220,19 +236,21 @@ def _page(
         "opts": model_admin.opts,
         "media": model_admin.media,
         **model_admin.database_context(),
-        "filters": chosen.in_words,
-        "total": total and _total(total),
+        "filters": chosen.filter_labels,
+        "total": total and _describe_count(total),
         "verb": operation.verb,
-        "jobs": confirm.table(request, model_admin, total.examples) if total else [],
-        "old": outdated_generations.table(request, model_admin, total.keyed) if total else None,
+        "jobs": confirm.job_rows(request, model_admin, total.examples) if total else [],
+        "old": outdated_generations.outdated_jobs_table(request, model_admin, total.keyed) if total else None,
         "shows_all": total and total.exact and total.number == len(total.examples),
-        "counts": _(", ").join(counted(operation, counts)) if counts else "",
-        "hidden": {result.name: counts[result] for result in operation.single if counts[result]}
+        "counts": _(", ").join(describe_counts(operation, counts)) if counts else "",
+        "hidden": {result.name: counts[result] for result in operation.result_messages if counts[result]}
         if counts
         else {},
         "before": before,
-        "cancelled": _cancelled(chosen) if total and operation is REQUEUE and chosen.state is None else "",
-        "ticked": [name for name in _BOXES if name in request.POST],
+        "cancelled": _describe_cancelled_count(chosen)
+        if total and operation is REQUEUE and chosen.state is None
+        else "",
+        "ticked": [name for name in _CHECKBOXES if name in request.POST],
         "note": request.POST.get("note", "").replace("\0", ""),
         "longest_note": NOTE_LENGTH,
         "back_query": request.GET.urlencode(),
@@ -241,32 +259,32 @@ def _page(
     return TemplateResponse(request, "admin/django_backwave/matching.html", context)
 
 
-def _so_far(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
+def _read_progress(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
     """Return the counts and the position that earlier requests left in the form's hidden fields."""
     try:
-        counts = Counter({result: int(form.get(result.name) or 0) for result in operation.single})
+        counts = Counter({result: int(form.get(result.name) or 0) for result in operation.result_messages})
         before = UUID(str(form["before"])) if form.get("before") else None
     except ValueError as error:
         raise BadRequest("The form is incomplete. Start again from the list.") from error
     return counts, before
 
 
-class _Chosen(NamedTuple):
+class _Selection(NamedTuple):
     """The jobs that match the list's filters and that the user may see."""
 
     where: Q
     state: JobState | None
-    in_words: list[tuple[Any, Any]]
+    filter_labels: list[tuple[Any, Any]]
 
 
-def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _Chosen | None:
+def _parse_selection(query: QueryDict, request: HttpRequest, model_admin: BaseJobAdmin) -> _Selection | None:
     """Parse the list's filters. Return None if one is invalid, unsupported or not allowed for this user."""
-    if not set(query) <= set(KNOWN):
+    if not set(query) <= set(SUPPORTED_FILTERS):
         return None
     if "tag" in query and not request.user.has_perm(VIEW_PAYLOAD):
         return None
     where, values = model_admin.visible(request), dict[str, Any]()
-    for name, (kind, _label) in KNOWN.items():
+    for name, (kind, _label) in SUPPORTED_FILTERS.items():
         spec = kind(request, dict(query.lists()), model_admin.model, model_admin)
         if spec.problem:
             return None
@@ -274,46 +292,48 @@ def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _
             where, values[name] = where & spec.condition(value), value
     if values.get("state") in PHASES and not model_admin.filters_by_phase(request):
         return None
-    words = [(KNOWN[name][1], _in_words(name, value)) for name, value in values.items()]
-    return _Chosen(where, STATES.get(values.get("state", "")), words)
+    words = [
+        (SUPPORTED_FILTERS[name][1], _describe_filter_value(name, value)) for name, value in values.items()
+    ]
+    return _Selection(where, STATES.get(values.get("state", "")), words)
 
 
-def _in_words(name: str, value: str) -> Any:
+def _describe_filter_value(name: str, value: str) -> Any:
     match name:
         case "state":
             return dict(StateFilter.options)[value]
         case "waits":
-            return WAITS[value]
+            return WAIT_LABELS[value]
         case "lane" if "/" not in value:
             return _("every lane of the limit %(limit)s") % {"limit": value}
         case "since" | "until":
-            return display.instant(for_users(instant_in(value)))
+            return display.timestamp(to_project_datetime(parse_timestamp(value)))
     return value
 
 
-def _start(operation: Operation, chosen: _Chosen) -> tuple[UUID, store.Count]:
+def _start_id_and_count(operation: Operation, chosen: _Selection) -> tuple[UUID, store.MatchCount]:
     """Return the id to start from and the number of matching jobs. Jobs that match later are left alone."""
     using = jobs_database()
     if operation is CANCEL:
         return new_id(), store.count(chosen.where & store.CANCELLABLE, using=using)
-    start = store.requeue_start(using=using)
+    start = store.initial_requeue_bookmark(using=using)
     count = store.count_requeueable if operation is REQUEUE else store.count_discardable
     return start, count(chosen.where, state=chosen.state, using=using)
 
 
-def _cancelled(chosen: _Chosen) -> str:
+def _describe_cancelled_count(chosen: _Selection) -> str:
     """Describe how many of the selected jobs were cancelled or expired, or return "" if there are none."""
     where = chosen.where & store.STOPPED
     found = store.count_requeueable(where, state=JobState.CANCELLED, using=jobs_database())
-    return _total(found) if found.number or not found.exact else ""
+    return _describe_count(found) if found.number or not found.exact else ""
 
 
-def _total(total: store.Count) -> str:
+def _describe_count(total: store.MatchCount) -> str:
     number = f"{total.number:,}"
     if total.exact:
         return ngettext("%(number)s job", "%(number)s jobs", total.number) % {"number": number}
     return _("At least %(number)s jobs (not all were counted)") % {"number": number}
 
 
-def _address(model_admin: JobAccess, operation: Operation, query: QueryDict) -> str:
-    return address(f"job_matching_{operation.verb}", site=model_admin.admin_site.name, query=query)
+def _operation_url(model_admin: BaseJobAdmin, operation: Operation, query: QueryDict) -> str:
+    return admin_url(f"job_matching_{operation.verb}", site=model_admin.admin_site.name, query=query)

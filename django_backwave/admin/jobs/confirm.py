@@ -13,10 +13,10 @@ from django.utils.translation import ngettext
 from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs import list_cells
-from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
+from django_backwave.core.bounds import MAX_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
@@ -24,10 +24,10 @@ from django_backwave.store.latches import add
 from django_backwave.store.operate import inherited_values
 
 #: The hidden form field that tells a list action that the user has confirmed.
-CONFIRMED = "confirmed"
+CONFIRMED_FIELD = "confirmed"
 
 
-def asks_about(operation: Operation, job: Job) -> bool:
+def needs_confirmation(operation: Operation, job: Job) -> bool:
     """Whether the operation needs confirmation and could change this job."""
     if operation is DISCARD:
         return job.state in GIVEN_UP
@@ -36,9 +36,9 @@ def asks_about(operation: Operation, job: Job) -> bool:
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
 
 
-def page(
+def confirmation_page(
     request: HttpRequest,
-    model_admin: JobAccess,
+    model_admin: BaseJobAdmin,
     operation: Operation,
     job_ids: Collection[UUID],
     *,
@@ -57,7 +57,7 @@ def page(
             "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
             "counts as a dead letter, and Requeue all leaves it alone."
         )
-        warning, button = _children(job_ids), _("Discard")
+        warning, button = _children_warning(job_ids), _("Discard")
     elif operation is REQUEUE:
         title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
         effect = _(
@@ -94,7 +94,7 @@ def page(
         effect=effect,
         warning=warning,
         button=button,
-        jobs=table(request, model_admin, job_ids),
+        jobs=job_rows(request, model_admin, job_ids),
         longest_note=NOTE_LENGTH if operation is DISCARD else None,
         old=old,
         verb=operation.verb,
@@ -103,8 +103,8 @@ def page(
     )
 
 
-def _children(job_ids: Collection[UUID]) -> str:
-    count = latches.held_children(job_ids, most=MOST_PARENTS, using=jobs_database())
+def _children_warning(job_ids: Collection[UUID]) -> str:
+    count = latches.count_held_children(job_ids, most=MAX_PARENTS, using=jobs_database())
     if not count:
         return ""
     text = ngettext(
@@ -114,11 +114,13 @@ def _children(job_ids: Collection[UUID]) -> str:
         "done by hand.",
         count,
     )
-    suffix = "+" if count == MOST_PARENTS else ""
+    suffix = "+" if count == MAX_PARENTS else ""
     return text % {"count": f"{count:,}{suffix}"}
 
 
-def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
+def job_rows(
+    request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
+) -> list[tuple[Any, ...]]:
     """Return the id, name and state cells of each given job that the user may see."""
     visible: Any = model_admin.get_queryset(request)
     jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).order_by("-pk"))

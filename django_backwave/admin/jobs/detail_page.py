@@ -13,13 +13,13 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
-from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.admin.jobs import attempts
-from django_backwave.base.durations import duration, seconds_between
-from django_backwave.base.why_messages import reason
+from django_backwave.base.durations import format_duration, seconds_between
+from django_backwave.base.why_messages import build_reason
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
-from django_backwave.core.outcome import short_class
+from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import (
     GIVEN_UP,
     PENDING,
@@ -30,11 +30,11 @@ from django_backwave.core.states import (
 from django_backwave.models import Job, Worker
 from django_backwave.models.action import Action
 from django_backwave.monitoring.reads.ready_phases import phases_of
-from django_backwave.monitoring.reads.why import explain
+from django_backwave.monitoring.reads.why import explain_job
 from django_backwave.reasons import Reason
 from django_backwave.store.reads import lookups
 
-Facts = list[tuple[str, Any]]
+LabelledValues = list[tuple[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,19 +51,19 @@ class JobPage:
     may_discard: bool
     may_operate: bool
     due_input: str
-    facts: Facts
-    lease: Facts
-    progress: Facts
+    facts: LabelledValues
+    lease: LabelledValues
+    progress: LabelledValues
     tags: Any
     arguments: Any
     headers: Any
     output: Any
     cause: Any
-    attempts: attempts.Attempts
+    attempts: attempts.AttemptsSection
     actions: list[tuple[Any, ...]] = field(default_factory=list)
 
 
-def job_page(
+def build_job_page(
     job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], visible: Q, site: str, using: str
 ) -> JobPage:
     """Read a job's related rows, and build the contents of its detail page.
@@ -72,12 +72,12 @@ def job_page(
     messages, tracebacks and logs are read from the database.
     """
     state = display.state_of(job)
-    reasons = for_user(explain(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
-    reasons = [_unless_hidden(each, visible, using) for each in reasons]
+    reasons = redact_reasons(explain_job(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
+    reasons = [_redact_hidden_job(each, visible, using) for each in reasons]
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
     can_start_sooner = not job.sequence if waits_for_jobs else job.due_at > now
-    history = attempts.of(job, now=now, secrets=secrets, using=using)
+    history = attempts.load_attempts(job, now=now, secrets=secrets, using=using)
     phase = phases_of([job], using=using, now=now).get(job.pk)
     return JobPage(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job, phase),
@@ -89,54 +89,58 @@ def job_page(
         may_requeue=may["requeue"] and state in REQUEUEABLE,
         may_discard=may["discard"] and state in GIVEN_UP,
         may_operate=may["operate"] and state in PENDING,
-        due_input=display.for_input(job.due_at),
-        facts=[*_facts(job, now), *_lane(job, site if may["view_limit"] else None), *_sequence(job, site)],
-        lease=_lease(job, now, using) if state is JobState.RUNNING else [],
-        arguments=display.call(job.name, job.payload, is_celery=job.schema == celery.SCHEMA)
+        due_input=display.datetime_input_value(job.due_at),
+        facts=[
+            *_summary_rows(job, now),
+            *_lane_rows(job, site if may["view_limit"] else None),
+            *_sequence_rows(job, site),
+        ],
+        lease=_lease_rows(job, now, using) if state is JobState.RUNNING else [],
+        arguments=display.render_call(job.name, job.payload, is_celery=job.schema == celery.SCHEMA)
         if secrets
-        else display.hidden(VIEW_PAYLOAD),
-        progress=_progress(job, now, secrets=secrets),
-        tags=display.tags(_words(job.pk, using)) if secrets else "",
-        headers=display.pretty(job.headers) if secrets and job.headers else "",
-        output=_output(job, secrets=secrets),
-        cause=_cause(job, history.latest) if secrets else "",
+        else display.hidden_placeholder(VIEW_PAYLOAD),
+        progress=_progress_rows(job, now, secrets=secrets),
+        tags=display.tag_badges(_load_tags(job.pk, using)) if secrets else "",
+        headers=display.json_block(job.headers) if secrets and job.headers else "",
+        output=_render_output(job, secrets=secrets),
+        cause=_render_cause(job, history.latest) if secrets else "",
         attempts=history,
-        actions=[_action(action) for action in lookups.actions_on(job.pk, using=using)],
+        actions=[_action_row(action) for action in lookups.actions_on(job.pk, using=using)],
     )
 
 
-def took(job: Any, now: datetime, *, is_discarded: bool = False) -> str:
+def describe_run_time(job: Any, now: datetime, *, is_discarded: bool = False) -> str:
     """Return the handler's run time so far, or the job's age if it is waiting or was discarded."""
     if (display.state_of(job) is not JobState.RUNNING and not job.finished_at) or is_discarded:
-        return _("%(duration)s old") % {"duration": duration(seconds_between(job.enqueued_at, now))}
+        return _("%(duration)s old") % {"duration": format_duration(seconds_between(job.enqueued_at, now))}
     if not job.started_at:
         return _("did not start") if job.finished_at else _("starting")
     text = _("ran %(duration)s") if job.finished_at else _("running %(duration)s")
-    return text % {"duration": duration(seconds_between(job.started_at, job.finished_at or now))}
+    return text % {"duration": format_duration(seconds_between(job.started_at, job.finished_at or now))}
 
 
-def for_user(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
+def redact_reasons(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
     """Redact reasons for this user: only operators may see which connection has locked a job."""
-    return [reason("locked") if each.code == "locked" and not may_operate else each for each in found]
+    return [build_reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
-def _unless_hidden(original: Reason, visible: Q, using: str) -> Reason:
+def _redact_hidden_job(original: Reason, visible: Q, using: str) -> Reason:
     """Replace a reason that names a job which the project's ``get_queryset`` hides from the user."""
     ids = [original.values[name] for name in ("job", "child") if name in original.values]
     if visible and ids and Job.objects.using(using).filter(~visible, pk__in=ids).exists():
-        return replace(reason("hidden"), act=original.act)
+        return replace(build_reason("hidden"), act=original.act)
     return original
 
 
-def _facts(job: Job, now: datetime) -> Facts:
+def _summary_rows(job: Job, now: datetime) -> LabelledValues:
     lease, timeout = job.lease_seconds, job.timeout_seconds
-    facts: Facts = [
+    facts: LabelledValues = [
         (_("Queue"), job.queue),
         (_("Priority"), job.priority),
         (_("Attempt"), job.start_number),
-        (_("Failures"), display.failures(job)),
-        (_("Enqueued"), display.instant_and_relative(job.enqueued_at, now)),
-        (_("Due"), display.instant_and_relative(job.due_at, now)),
+        (_("Failures"), display.format_failures(job)),
+        (_("Enqueued"), display.timestamp_and_relative(job.enqueued_at, now)),
+        (_("Due"), display.timestamp_and_relative(job.due_at, now)),
     ]
     moments = (
         (_("Expires"), job.expires_at),
@@ -146,88 +150,92 @@ def _facts(job: Job, now: datetime) -> Facts:
         (_("First due"), job.first_due_at),
         (_("Unroutable since"), job.unroutable_since),
     )
-    facts += [(label, display.instant_and_relative(at, now)) for label, at in moments if at is not None]
+    facts += [(label, display.timestamp_and_relative(at, now)) for label, at in moments if at is not None]
     if job.started_at and job.finished_at:
-        facts.append((_("Ran for"), duration(seconds_between(job.started_at, job.finished_at))))
+        facts.append((_("Ran for"), format_duration(seconds_between(job.started_at, job.finished_at))))
     if job.schema is not None:
         facts.append((_("Schema"), job.schema))
     # For a Celery task, Celery decides about retries, and a worker may apply a timeout that is not stored.
     is_celery = job.schema == celery.SCHEMA
     if not is_celery:
-        facts.append((_("Backoff"), display.backoff(job)))
-    facts.append((_("Lease"), _("worker's default") if lease is None else duration(lease)))
+        facts.append((_("Backoff"), display.describe_backoff(job)))
+    facts.append((_("Lease"), _("worker's default") if lease is None else format_duration(lease)))
     if timeout is not None or not is_celery:
-        facts.append((_("Timeout"), _("none") if timeout is None else duration(timeout)))
+        facts.append((_("Timeout"), _("none") if timeout is None else format_duration(timeout)))
     return facts
 
 
-def _lane(job: Job, site: str | None) -> Facts:
+def _lane_rows(job: Job, site: str | None) -> LabelledValues:
     if not job.lane:
         return []
     return [
         (
             _("Lane"),
-            linked(address("limit_change", job.lane, site=site) if site else "", job.lane.removesuffix("/")),
+            link_or_text(
+                admin_url("limit_change", job.lane, site=site) if site else "", job.lane.removesuffix("/")
+            ),
         )
     ]
 
 
-def _sequence(job: Job, site: str) -> Facts:
+def _sequence_rows(job: Job, site: str) -> LabelledValues:
     if not job.sequence:
         return []
-    url = f"{address('job_changelist', site=site)}?{urlencode({'sequence': job.sequence})}"
-    return [(_("Sequence"), linked(url, job.sequence))]
+    url = f"{admin_url('job_changelist', site=site)}?{urlencode({'sequence': job.sequence})}"
+    return [(_("Sequence"), link_or_text(url, job.sequence))]
 
 
-def _progress(job: Job, now: datetime, *, secrets: bool) -> Facts:
+def _progress_rows(job: Job, now: datetime, *, secrets: bool) -> LabelledValues:
     """Return the rows for the handler's latest progress. The message needs ``secrets``, like the output."""
     progress = Progress.read(job.progress)
     if progress is None:
         return []
-    facts: Facts = [(_("Progress"), display.progress_bar(progress))]
+    facts: LabelledValues = [(_("Progress"), display.progress_bar(progress))]
     if progress.message:
-        facts.append((_("Message"), progress.message if secrets else display.hidden(VIEW_PAYLOAD)))
-    return [*facts, (_("Updated"), display.instant_and_relative(progress.at, now))]
+        facts.append(
+            (_("Message"), progress.message if secrets else display.hidden_placeholder(VIEW_PAYLOAD))
+        )
+    return [*facts, (_("Updated"), display.timestamp_and_relative(progress.at, now))]
 
 
-def _words(job_id: UUID, using: str) -> list[Word]:
+def _load_tags(job_id: UUID, using: str) -> list[Word]:
     return sorted(Word(tag.key, tag.value) for tag in lookups.tags_of(job_id, using=using))
 
 
-def _lease(job: Job, now: datetime, using: str) -> Facts:
+def _lease_rows(job: Job, now: datetime, using: str) -> LabelledValues:
     worker = lookups.workers_named([job.worker], using=using).get(job.worker)
     return [
         (_("Worker"), job.worker),
-        (_("Worker seen"), seen(worker, now)),
-        (_("Held until"), display.instant_and_relative(job.lease_expires_at, now)),
+        (_("Worker seen"), worker_last_seen(worker, now)),
+        (_("Held until"), display.timestamp_and_relative(job.lease_expires_at, now)),
     ]
 
 
-def seen(worker: Worker | None, now: datetime) -> SafeString | str:
+def worker_last_seen(worker: Worker | None, now: datetime) -> SafeString | str:
     """Render when a worker was last seen."""
     if worker is None:
         return display.badge(_("unknown"), "quiet")
-    return display.instant_and_relative(worker.seen_at, now)
+    return display.timestamp_and_relative(worker.seen_at, now)
 
 
-def _cause(job: Job, latest: attempts.AttemptPart | None) -> Any:
+def _render_cause(job: Job, latest: attempts.AttemptDisplay | None) -> Any:
     """Return the job's cause, unless that only repeats the error of its latest attempt."""
-    error = short_class(latest.error_class) if latest else ""
+    error = short_class_name(latest.error_class) if latest else ""
     is_repeated = error and job.cause.partition(": ")[0] == error
-    return display.block(job.cause) if job.cause and not is_repeated else ""
+    return display.text_block(job.cause) if job.cause and not is_repeated else ""
 
 
-def _output(job: Job, *, secrets: bool) -> Any:
+def _render_output(job: Job, *, secrets: bool) -> Any:
     if display.state_of(job) is not JobState.SUCCEEDED or (secrets and job.output is None):
         return ""
-    return display.pretty(job.output) if secrets else display.hidden(VIEW_PAYLOAD)
+    return display.json_block(job.output) if secrets else display.hidden_placeholder(VIEW_PAYLOAD)
 
 
-def _action(action: Action) -> tuple[Any, ...]:
-    return (display.instant(action.at), action.actor, verb(action), result(action))
+def _action_row(action: Action) -> tuple[Any, ...]:
+    return (display.timestamp(action.at), action.actor, action_label(action), action_result_label(action))
 
 
-def verb(action: Action) -> str:
+def action_label(action: Action) -> str:
     """Return the translated name of an action's operation."""
     known = {
         "enqueue": _("enqueue"),
@@ -253,7 +261,7 @@ def verb(action: Action) -> str:
     return known.get(action.verb, action.verb)
 
 
-def result(action: Action) -> str:
+def action_result_label(action: Action) -> str:
     """Return the translated result of an action, with its details."""
     known = {
         "cancelled": _("cancelled"),

@@ -13,54 +13,54 @@ from django.utils.translation import gettext as _
 
 from django_backwave import shards
 from django_backwave.admin.common import display
-from django_backwave.admin.common.arguments import CallForm
+from django_backwave.admin.common.arguments import HandlerArgumentsForm
 from django_backwave.admin.common.base import VIEW_PAYLOAD, ReadOnlyAdmin
-from django_backwave.admin.common.links import address, job_link
+from django_backwave.admin.common.links import admin_url, job_link
 from django_backwave.admin.jobs.operations import actor_of
 from django_backwave.base.ids import new_id
 from django_backwave.client import key_results
-from django_backwave.client.arguments.type_tags import call_in
+from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.keys import FixedKey
-from django_backwave.client.placement import located
+from django_backwave.client.placement import id_with_database
 from django_backwave.conf import jobs_database
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
-from django_backwave.features.schedules.definition import storable, storable_names
+from django_backwave.features.schedules.definition import find_schedulable_task, schedulable_job_names
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from django_backwave.store.enqueue.prepared import Command
+from django_backwave.store.enqueue.prepared import EnqueueCommand
 from django_backwave.store.enqueue.unique.result import Refused
 from django_backwave.store.operate import inherited_values, manual_enqueue
 from django_backwave.store.reads import lookups
 
-ENQUEUE = "django_backwave.enqueue_job"
+ENQUEUE_PERMISSION = "django_backwave.enqueue_job"
 
 
-def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
+def enqueue_view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
     """Show the enqueue form, either empty or prefilled from an existing job, and enqueue on a valid POST."""
-    source = _source(jobs, request, object_id)
-    context: dict[str, Any] = {"names": storable_names()}
+    source = _get_source_job(jobs, request, object_id)
+    context: dict[str, Any] = {"names": schedulable_job_names()}
     if name := source.name if source else request.GET.get("job"):
         try:
-            task = _task(name, source)
-            before = call_in(encode_json(source.payload)) if source else None
-            inherited = _kept(source) if source else {}
+            task = _resolve_task(name, source)
+            before = parse_payload(encode_json(source.payload)) if source else None
+            inherited = _inherited_fields(source) if source else {}
         except ValueError as error:  # InvalidJob, or a damaged payload
             messages.error(request, str(error))
         else:
-            form = CallForm(request.POST or None, task, before, initial={"token": new_id()})
+            form = HandlerArgumentsForm(request.POST or None, task, before, initial={"token": new_id()})
             call = None
             try:
                 if form.is_valid():
-                    command = _command(task, form, inherited)
-                    if not form.has_guesses or request.POST.get("seen") == command.digest:
-                        return _enqueue(jobs, request, task, command, source)
-                    text = display.call(name, decode_json(command.job.payload))
+                    command = _build_command(task, form, inherited)
+                    if not form.has_untyped_input or request.POST.get("seen") == command.digest:
+                        return _enqueue_and_redirect(jobs, request, task, command, source)
+                    text = display.render_call(name, decode_json(command.job.payload))
                     call = {"text": text, "digest": command.digest}
             except (InvalidJob, KeyConflict) as error:
                 form.add_error(None, str(error))
@@ -69,15 +69,15 @@ def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None
                 "call": call,
                 "task": task,
                 "source": source and job_link(source.pk, jobs.admin_site.name),
-                "warnings": list(_warnings(task, source)),
+                "warnings": list(_enqueue_warnings(task, source)),
             }
     return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
 
 
-def _source(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
+def _get_source_job(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
     """Return the job to copy, if any. Raises PermissionDenied or Http404."""
     source: Job | None = None if object_id is None else jobs.get_object(request, unquote(object_id))
-    needed = [ENQUEUE] if object_id is None else [ENQUEUE, VIEW_PAYLOAD]
+    needed = [ENQUEUE_PERMISSION] if object_id is None else [ENQUEUE_PERMISSION, VIEW_PAYLOAD]
     if not (request.user.has_perms(needed) and jobs.has_view_permission(request, source)):
         raise PermissionDenied
     if object_id is not None and source is None:
@@ -85,13 +85,13 @@ def _source(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) ->
     return source
 
 
-def _task(name: str, source: Job | None) -> BackWaveTask:
+def _resolve_task(name: str, source: Job | None) -> BackWaveTask:
     """Return the task, bound to the database of this site. Raises InvalidJob."""
-    task = storable(name)
+    task = find_schedulable_task(name)
     if task.is_celery:
         text = _("%(name)s is a Celery task, which this form can't send. Use: celery call %(name)s")
         raise InvalidJob(text % {"name": name})
-    task = task.with_checked(database=shards.known(jobs_database()))
+    task = task.with_checked(database=shards.alias_if_sharded(jobs_database()))
     if source is None:
         return task
     options = {option: getattr(source, field) for option, field in OPTIONS.items()}
@@ -100,13 +100,13 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
 
-def _kept(source: Job) -> dict[str, Any]:
+def _inherited_fields(source: Job) -> dict[str, Any]:
     """Return the fields that a copy inherits from its source: ``run_after`` and the parents."""
     using = jobs_database()
-    return inherited_values.for_copies([source.pk], clock.read(using), using=using)[source.pk]
+    return inherited_values.fields_for_copies([source.pk], clock.read(using), using=using)[source.pk]
 
 
-def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
+def _enqueue_warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
     """Yield warnings if the new job could run too early, or repeat work that should be done only once."""
     if task.key is not None and task.on_conflict == OnConflict.REPLACE:
         yield _("If a job with the same key is waiting, this replaces its arguments and its due time.")
@@ -121,7 +121,9 @@ def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
         yield _("A job that it came after has not succeeded. The copy runs without that job's work.")
 
 
-def _command(task: BackWaveTask, form: CallForm, inherited: dict[str, Any]) -> Command:
+def _build_command(
+    task: BackWaveTask, form: HandlerArgumentsForm, inherited: dict[str, Any]
+) -> EnqueueCommand:
     """Build the enqueue command.
 
     The job's id is derived from the form's token and input, so submitting the form twice enqueues one job.
@@ -136,8 +138,8 @@ def _command(task: BackWaveTask, form: CallForm, inherited: dict[str, Any]) -> C
     return command._replace(job=command.job._replace(id=job_id, **inherited), digest=digest)
 
 
-def _enqueue(
-    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, command: Command, source: Job | None
+def _enqueue_and_redirect(
+    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, command: EnqueueCommand, source: Job | None
 ) -> HttpResponse:
     """Enqueue the job, unless the form was already submitted, and redirect to the job's page."""
     using, backend, new = jobs_database(), backend_for(task), command.job
@@ -150,10 +152,10 @@ def _enqueue(
         if refused.landed.admission is Admission.UNLATCHED:
             text = _("The job %(job)s has this key, but other parents. Cancel it, or wait for its end.")
             raise InvalidJob(text % {"job": refused.landed.job_id}) from None
-        raise key_results.conflict(backend, task, [new], refused, using=using) from None
-    if now and landed.admission in key_results.WRITTEN:
-        backend.signal_enqueued([backend.get_result(located(str(landed.job_id), using))])
-    result = manual_enqueue.result_of(new, landed)
+        raise key_results.conflict_error(backend, task, [new], refused, using=using) from None
+    if now and landed.admission in key_results.WRITING_ADMISSIONS:
+        backend.signal_enqueued([backend.get_result(id_with_database(str(landed.job_id), using))])
+    result = manual_enqueue.describe_result(new, landed)
     texts = {
         "enqueued": _("The job is enqueued."),
         "changed": _("A job with the same key was waiting. It has been replaced."),
@@ -165,7 +167,7 @@ def _enqueue(
     )
     job, site = jobs.get_object(request, str(landed.job_id)), jobs.admin_site.name
     if job is None or not jobs.has_view_permission(request, job):
-        return HttpResponseRedirect(address("job_changelist", site=site))
+        return HttpResponseRedirect(admin_url("job_changelist", site=site))
     if now and result != "job exists":
         jobs.log_change(request, job, texts[result])
-    return HttpResponseRedirect(address("job_change", job.pk, site=site))
+    return HttpResponseRedirect(admin_url("job_change", job.pk, site=site))

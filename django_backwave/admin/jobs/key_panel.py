@@ -13,22 +13,22 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
-from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.jobs.detail_page import Facts
-from django_backwave.base.durations import NOTHING, seconds_between
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.admin.jobs.detail_page import LabelledValues
+from django_backwave.base.durations import NO_VALUE, seconds_between
 from django_backwave.core.states import TERMINAL, ReadyPhase
 from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.store.reads import generations
 
 #: How many of the newest generations the panel lists.
-MOST = 20
+MAX_GENERATIONS = 20
 
-_TERMINAL = [state.value for state in TERMINAL]
+_TERMINAL_STATES = [state.value for state in TERMINAL]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class GenerationRow:
     """The table row for one generation. ``here`` marks the job whose page is being shown."""
 
     here: bool
@@ -36,11 +36,11 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeyPart:
+class KeyPanel:
     """The key panel, ready for the template. ``all_url`` links to all generations if some are not listed."""
 
-    facts: Facts
-    rows: list[Row]
+    facts: LabelledValues
+    rows: list[GenerationRow]
     all_url: str
     busy: str
     has_newer: bool
@@ -48,40 +48,44 @@ class KeyPart:
     may_run_again: bool
 
 
-def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -> KeyPart | None:
+def build_key_panel(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -> KeyPanel | None:
     """Build the panel for a job's key, or return None if it has no key. ``site`` names the admin site."""
     if job.key is None:
         return None
-    row = generations.row(job.queue, job.key, using=using)
-    listed = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
-    unfinished = generations.unfinished(job.queue, job.key, using=using)
+    row = generations.key_row(job.queue, job.key, using=using)
+    listed = generations.list_generations(job.queue, job.key, limit=MAX_GENERATIONS + 1, using=using)
+    unfinished = generations.newest_unfinished(job.queue, job.key, using=using)
     phases = phases_of([*listed, unfinished] if unfinished else listed, using=using, now=now)
     newer = row.job_id if row and row.job_id != job.pk else None
-    list_url = list_address(job.queue, job.key, site)
+    list_url = generations_url(job.queue, job.key, site)
     is_only_job = job.generation == 1 and newer is None and len(listed) <= 1
-    facts: Facts = [(_("Key"), linked(list_url, format_html("<code>{}</code>", job.key)))]
+    facts: LabelledValues = [(_("Key"), link_or_text(list_url, format_html("<code>{}</code>", job.key)))]
     if not is_only_job:
         facts.append((_("Generation"), job.generation))
     facts += [
-        (_("Leads to"), _leads_to(job, row, unfinished, listed, phases, site)),
-        (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
+        (_("Leads to"), _render_current_generation(job, row, unfinished, listed, phases, site)),
+        (_("Remembered"), _("no longer") if row is None else render_key_expiry(row, now)),
     ]
     if row is not None:
-        facts.append((_("Last used"), display.instant_and_relative(row.used_at, now)))
-    return KeyPart(
+        facts.append((_("Last used"), display.timestamp_and_relative(row.used_at, now)))
+    return KeyPanel(
         facts=facts,
         rows=[]
         if is_only_job
-        else [_row(each, phases.get(each.pk), job, now, site) for each in listed[:MOST]],
-        all_url=list_url if len(listed) > MOST else "",
-        busy=_busy(job, unfinished),
+        else [
+            _generation_row(each, phases.get(each.pk), job, now, site) for each in listed[:MAX_GENERATIONS]
+        ],
+        all_url=list_url if len(listed) > MAX_GENERATIONS else "",
+        busy=_key_busy_message(job, unfinished),
         has_newer=newer is not None,
-        runs_after_newer=newer is not None and job.state not in _TERMINAL and _has_ended(newer, listed),
-        may_run_again=may_run and unfinished is None and job.state in _TERMINAL,
+        runs_after_newer=newer is not None
+        and job.state not in _TERMINAL_STATES
+        and _has_ended(newer, listed),
+        may_run_again=may_run and unfinished is None and job.state in _TERMINAL_STATES,
     )
 
 
-def _leads_to(
+def _render_current_generation(
     job: Job,
     row: Key | None,
     unfinished: Job | None,
@@ -91,66 +95,68 @@ def _leads_to(
 ) -> Any:
     """Render the job that a new enqueue would find: the newest unfinished generation, or else the newest."""
     if unfinished is None and row is not None and row.job_id not in {each.pk for each in listed}:
-        return pruned(row)
+        return render_pruned_generation(row)
     current = unfinished or next(iter(listed), None)
     if current is None or current.pk == job.pk:
         return _("this job")
-    return format_html("{} {}", _linked(current, site), display.state_badge(current, phases.get(current.pk)))
+    return format_html(
+        "{} {}", _generation_link(current, site), display.state_badge(current, phases.get(current.pk))
+    )
 
 
-def pruned(key: Key) -> SafeString:
+def render_pruned_generation(key: Key) -> SafeString:
     """Render the number and final state of a key's last generation, whose job was pruned."""
     text = _("generation %(number)s, pruned") % {"number": key.generation}
-    return format_html("{} {}", text, display.ended_as(key.settled_as))
+    return format_html("{} {}", text, display.stored_state_badge(key.settled_as))
 
 
-def remembered(key: Key, now: datetime) -> Any:
+def render_key_expiry(key: Key, now: datetime) -> Any:
     """Render how long a key is remembered."""
     if key.forget_at is None:
         return _("forever")
     if seconds_between(now, key.forget_at) <= 0:
         return _("as long as one of its jobs exists")
-    return display.instant_and_relative(key.forget_at, now)
+    return display.timestamp_and_relative(key.forget_at, now)
 
 
 def _has_ended(job_id: UUID, listed: Sequence[Job]) -> bool:
     """Whether a generation has ended. One that is not listed was pruned, so it has ended too."""
-    return all(each.state in _TERMINAL for each in listed if each.pk == job_id)
+    return all(each.state in _TERMINAL_STATES for each in listed if each.pk == job_id)
 
 
-def _busy(job: Job, unfinished: Job | None) -> str:
-    if unfinished is None or unfinished.pk == job.pk or job.state not in _TERMINAL:
+def _key_busy_message(job: Job, unfinished: Job | None) -> str:
+    if unfinished is None or unfinished.pk == job.pk or job.state not in _TERMINAL_STATES:
         return ""
     text = _("Generation %(number)s of its key is unfinished: until it ends, this job cannot run again.")
     return text % {"number": unfinished.generation}
 
 
-def _row(each: Job, phase: ReadyPhase | None, job: Job, now: datetime, site: str) -> Row:
+def _generation_row(each: Job, phase: ReadyPhase | None, job: Job, now: datetime, site: str) -> GenerationRow:
     here = each.pk == job.pk
-    return Row(
+    return GenerationRow(
         here=here,
         cells=(
-            each.generation if here else _linked(each, site),
+            each.generation if here else _generation_link(each, site),
             display.state_badge(each, phase),
-            display.when(each.enqueued_at, now),
-            NOTHING if each.finished_at is None else display.when(each.finished_at, now),
+            display.relative_above_timestamp(each.enqueued_at, now),
+            NO_VALUE if each.finished_at is None else display.relative_above_timestamp(each.finished_at, now),
             each.start_number,
-            display.failures(each),
+            display.format_failures(each),
         ),
     )
 
 
-def _linked(job: Job, site: str) -> SafeString:
+def _generation_link(job: Job, site: str) -> SafeString:
     text = _("generation %(number)s") % {"number": job.generation}
-    return linked(address("job_change", job.pk, site=site), text)
+    return link_or_text(admin_url("job_change", job.pk, site=site), text)
 
 
-def list_address(queue: str, key: str, site: str) -> str:
+def generations_url(queue: str, key: str, site: str) -> str:
     """Return the URL of the job list, filtered to a key's generations."""
-    return address("job_changelist", site=site, query={"queue": queue, "key": key})
+    return admin_url("job_changelist", site=site, query={"queue": queue, "key": key})
 
 
-def prepared(job: Job, *, now: datetime, using: str) -> Facts:
+def prepared_enqueue_rows(job: Job, *, now: datetime, using: str) -> LabelledValues:
     """Return the rows that describe the prepared enqueue of this job id, if there was one."""
     operation = generations.operation_of(job.pk, using=using)
     if operation is None:
@@ -158,6 +164,6 @@ def prepared(job: Job, *, now: datetime, using: str) -> Facts:
     never = _("no job: it was resolved as not applied")
     return [
         (_("Result"), never if operation.job_id is None else _("this job")),
-        (_("Recorded"), display.instant_and_relative(operation.recorded_at, now)),
-        (_("Deadline"), display.instant_and_relative(operation.deadline, now)),
+        (_("Recorded"), display.timestamp_and_relative(operation.recorded_at, now)),
+        (_("Deadline"), display.timestamp_and_relative(operation.deadline, now)),
     ]

@@ -15,10 +15,10 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
-from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.client import discovery
-from django_backwave.client.arguments.display import value_text
-from django_backwave.client.arguments.type_tags import TYPED, read_call
+from django_backwave.client.arguments.display import format_value
+from django_backwave.client.arguments.type_tags import TYPED, unescape_call
 from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import (
@@ -38,18 +38,18 @@ from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads import discarded, excerpts, latches
 from django_backwave.monitoring.reads.ready_phases import phases_of
-from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads.failures import last_errors, last_outcomes
 
 #: The maximum length of one argument value in the list.
-VALUE = 40
+MAX_VALUE_LENGTH = 40
 
 #: The maximum length of a line of arguments, or of an error message.
-LINE = 120
+MAX_LINE_LENGTH = 120
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Details:
+class RowDetails:
     """The data that a list row shows besides the job's own columns. A string is empty if it doesn't apply."""
 
     arguments: str
@@ -61,15 +61,15 @@ class Details:
     pause: str  # "sleeping", "awaiting event" or "snoozed", which is shown in place of "scheduled"
 
 
-def details(
+def load_row_details(
     jobs: Sequence[Job], *, may_read: Callable[[Job], bool], visible: QuerySet[Job], site: str
-) -> dict[UUID, Details]:
+) -> dict[UUID, RowDetails]:
     """Load the list details of jobs.
 
     ``may_read`` decides whether a job's secrets are included. Only parents in ``visible`` are named.
     """
     using = visible.db
-    discarded_ids = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
+    discarded_ids = discarded.discarded_ids([job.pk for job in jobs if job.state == CANCELLED], using=using)
     failed = [
         job
         for job in jobs
@@ -77,28 +77,30 @@ def details(
     ]
     errors = last_errors(failed, using=using)
     readable = [job for job in jobs if may_read(job)]
-    payloads = excerpts.payloads(readable, using=using)
-    messages = excerpts.messages([job for job in failed if job in readable], using=using)
-    parents = _parents([job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site)
+    payloads = excerpts.payload_excerpts(readable, using=using)
+    messages = excerpts.message_excerpts([job for job in failed if job in readable], using=using)
+    parents = _parent_notes_by_child(
+        [job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site
+    )
     may_wait = any(job.state in PENDING for job in jobs)
-    paused = pauses(names_of=discovery.names_of, using=using) if may_wait else None
+    paused = read_pauses(names_of=discovery.name_and_aliases, using=using) if may_wait else None
     begun = [job for job in jobs if job.state == READY and job.attempt]
-    in_steps = steps.waits([job.pk for job in begun], using=using)
+    in_steps = steps.current_waits([job.pk for job in begun], using=using)
     phases = phases_of(jobs, using=using)
     ends = last_outcomes([job for job in begun if phases.get(job.pk) is ReadyPhase.SCHEDULED], using=using)
     return {
-        job.pk: Details(
-            arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
+        job.pk: RowDetails(
+            arguments=format_arguments(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
             error=errors.get(job.pk, ""),
-            message=_line(messages.get(job.pk, "")),
+            message=_to_single_line(messages.get(job.pk, "")),
             waits_for=[
-                *_waits(job, parents, site),
-                *_in_step(in_steps.get(job.pk), secrets=job in readable),
-                *_paused(job, paused),
+                *_parent_or_lane_notes(job, parents, site),
+                *_step_wait_notes(in_steps.get(job.pk), secrets=job in readable),
+                *_pause_notes(job, paused),
             ],
             is_discarded=job.pk in discarded_ids,
             phase=phases.get(job.pk),
-            pause=_pause(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
+            pause=_self_wait_label(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
         )
         for job in jobs
     }
@@ -106,80 +108,88 @@ def details(
 
 def id_cell(job: Job) -> SafeString:
     """Render the short id. Below it, show the failures, or else the generation if it is not the first."""
-    below = display.failed_count(job)
+    below = display.format_failures_short(job)
     if not below and job.generation not in (None, 1):
         below = _("generation %(number)s") % {"number": job.generation}
     return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
 
 
-def name_cell(job: Job, extra: Details) -> SafeString:
+def name_cell(job: Job, extra: RowDetails) -> SafeString:
     """Render the job as a function call, with its module and queue below."""
     module, _dot, function = job.name.rpartition(".")
     call = extra.arguments and format_html('<code class="bw-arguments">({})</code>', extra.arguments)
     below = ", ".join(filter(None, [module, _("queue %(queue)s") % {"queue": job.queue}]))
-    return format_html("{}{}", _cut_to_fit([function, call], between=""), _cut_to_fit([below], "bw-below"))
+    return format_html(
+        "{}{}", _line_with_tooltip([function, call], between=""), _line_with_tooltip([below], "bw-below")
+    )
 
 
-def state_cell(job: Job, extra: Details, *, error_url: str = "") -> SafeString:
+def state_cell(job: Job, extra: RowDetails, *, error_url: str = "") -> SafeString:
     """Render the job's state, with what it waits for and its last error below."""
     if extra.is_discarded or extra.pause:
         state = display.badge(extra.pause or _("discarded"), "quiet")
     else:
         state = display.state_badge(job, extra.phase, bar=True)
     message = extra.message and format_html(': <span class="bw-said" dir="auto">{}</span>', extra.message)
-    error = format_html("{}{}", linked(error_url, extra.error), message) if extra.error else extra.message
-    below = _cut_to_fit([*extra.waits_for, error], "bw-below bw-detail")
+    error = (
+        format_html("{}{}", link_or_text(error_url, extra.error), message) if extra.error else extra.message
+    )
+    below = _line_with_tooltip([*extra.waits_for, error], "bw-below bw-detail")
     return format_html("{}{}", state, below)
 
 
-def _cut_to_fit(parts: Sequence[Any], kind: str = "", *, between: str = "; ") -> SafeString:
+def _line_with_tooltip(parts: Sequence[Any], kind: str = "", *, between: str = "; ") -> SafeString:
     """Join the parts into one line that CSS may clip, with the full text as its tooltip."""
     line = format_html_join(between, "{}", ((part,) for part in parts if part))
     whole = html.unescape(strip_tags(line))
     return format_html('<span class="bw-line {}" title="{}">{}</span>', kind, whole, line) if line else line
 
 
-def arguments_line(payload: str, *, is_celery: bool = False) -> str:
+def format_arguments(payload: str, *, is_celery: bool = False) -> str:
     """Format a JSON payload, which may be truncated, as call arguments such as ``7, to="a@b.example"``."""
     try:
         if is_celery:  # Celery's reprs of the arguments precede the message, which may be truncated
             reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
-            return _line(display.celery_arguments(reprs["args"], reprs["kwargs"]))
-        call = read_call(decode_json(payload))
-        named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
-        return _line(", ".join([*map(_value, call["args"]), *named]))
+            return _to_single_line(display.join_celery_reprs(reprs["args"], reprs["kwargs"]))
+        call = unescape_call(decode_json(payload))
+        named = (f"{name}={_format_value(value)}" for name, value in call["kwargs"].items())
+        return _to_single_line(", ".join([*map(_format_value, call["args"]), *named]))
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
-        return _line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
+        return _to_single_line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 
 
-def _value(value: Any) -> str:
-    text = value_text(value)
+def _format_value(value: Any) -> str:
+    text = format_value(value)
     # Truncate in the middle, because paths and URLs usually differ at the end.
-    return text if len(text) <= VALUE else f"{text[: VALUE // 2]}…{text[1 - VALUE // 2 :]}"
+    return (
+        text
+        if len(text) <= MAX_VALUE_LENGTH
+        else f"{text[: MAX_VALUE_LENGTH // 2]}…{text[1 - MAX_VALUE_LENGTH // 2 :]}"
+    )
 
 
-def _line(text: str) -> str:
+def _to_single_line(text: str) -> str:
     """Collapse a string to one short line, and escape its unprintable characters."""
-    line = display.cut(" ".join(text.split()), LINE)
+    line = display.truncate(" ".join(text.split()), MAX_LINE_LENGTH)
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
 
 
-def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[SafeString]:
+def _parent_or_lane_notes(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[SafeString]:
     if job.pk in parents:
         yield parents[job.pk]
     elif job.state == WAITING and job.lane:
-        url = address("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
-        yield format_html(_("in the lane {lane}"), lane=linked(url, job.lane.removesuffix("/")))
+        url = admin_url("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
+        yield format_html(_("in the lane {lane}"), lane=link_or_text(url, job.lane.removesuffix("/")))
 
 
-def _pause(outcome: str, wait: steps.Wait | None) -> str:
+def _self_wait_label(outcome: str, wait: steps.Wait | None) -> str:
     if wait is not None:
         return _("sleeping") if wait.kind == Kind.SLEEP else _("awaiting event")
     return _("snoozed") if outcome == AttemptOutcome.SNOOZED else ""
 
 
-def _in_step(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
+def _step_wait_notes(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
     if wait is not None:
         text = (
             _("sleeps in the step %(step)s") if wait.kind == Kind.SLEEP else _("waits in the step %(step)s")
@@ -187,7 +197,7 @@ def _in_step(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
         yield text % {"step": wait.name if secrets else without_suffix(wait.name)}
 
 
-def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:
+def _pause_notes(job: Job, paused: Pauses | None) -> Iterator[str]:
     if paused is not None and job.state in PENDING:
         if job.queue in paused.queues:
             yield _("its queue is paused")
@@ -195,16 +205,16 @@ def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:
             yield _("its name is paused")
 
 
-def _parents(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
+def _parent_notes_by_child(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
     """Return, for each child, a line that names one of the parents that it waits for."""
-    holders = latches.holders(child_ids, using=visible.db)
+    holders = latches.blocking_parents(child_ids, using=visible.db)
     shown = visible.filter(pk__in=[each.parent_id for each in holders.values()])
     known = {pk: (name, state) for pk, name, state in shown.values_list("pk", "name", "state")}
     lines = {}
     for child, (parent, has_others) in holders.items():
         name, state = known.get(parent, ("", None))
-        url = address("job_change", parent, site=site) if name else ""
-        job = linked(url, format_html("{} {}", name.rpartition(".")[2], display.short_id(parent)))
+        url = admin_url("job_change", parent, site=site) if name else ""
+        job = link_or_text(url, format_html("{} {}", name.rpartition(".")[2], display.short_id(parent)))
         if state in REQUEUEABLE:
             job = format_html("{} ({})", job, STATE_LABELS[JobState(state or CANCELLED)])
         lines[child] = format_html(_("after {job} and others") if has_others else _("after {job}"), job=job)

@@ -20,14 +20,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave import operations
-from django_backwave.admin.common.base import OPERATE
-from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.common.number_fields import WholeField
-from django_backwave.base.durations import NOTHING
+from django_backwave.admin.common.base import OPERATE_PERMISSION
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.admin.common.number_fields import StrictIntegerField
+from django_backwave.base.durations import NO_VALUE
 from django_backwave.base.timestamps import to_utc
-from django_backwave.client.datetime_checks import checked_instant
-from django_backwave.client.name_checks import check_new_queue, check_note, check_step_word
-from django_backwave.client.payload import encode_event, shown
+from django_backwave.client.datetime_checks import check_datetime
+from django_backwave.client.name_checks import check_note, check_queue_and_warn, check_step_word
+from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import (
     CancelResult,
@@ -39,10 +39,10 @@ from django_backwave.core.actions import (
     RunAgainResult,
     SendResult,
 )
-from django_backwave.core.bounds import HIGHEST, LOWEST, MOST_PARENTS, QUEUE_LENGTH
+from django_backwave.core.bounds import MAX_PARENTS, MAX_PRIORITY, MIN_PRIORITY, QUEUE_LENGTH
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import PENDING
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidJob
 from django_backwave.features.steps.store import operate as events
 from django_backwave.models import Job
@@ -51,7 +51,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.operate import actions, adjust, discard
 
 #: The result of an operation for one job. A RunAgain also identifies the new or conflicting job.
-type Outcome = Enum | RunAgain
+type OperationResult = Enum | RunAgain
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,26 +65,26 @@ class Operation:
 
     verb: str
     permission: str
-    run: Callable[..., Mapping[UUID, Outcome]]
-    changes: Mapping[Enum, Any]
-    single: Mapping[Enum, Any]
+    run: Callable[..., Mapping[UUID, OperationResult]]
+    log_messages: Mapping[Enum, Any]
+    result_messages: Mapping[Enum, Any]
     options: Callable[[QueryDict, Job], dict[str, Any]] = field(default=lambda _form, _job: {})
 
-    def allowed(self, request: HttpRequest) -> bool:
+    def is_permitted(self, request: HttpRequest) -> bool:
         """Whether the user has this operation's permission."""
         return bool(request.user.has_perm(self.permission))
 
 
-def requeue_choices(form: QueryDict) -> dict[str, Any]:
+def parse_requeue_form(form: QueryDict) -> dict[str, Any]:
     """Parse the requeue form's options that apply to both single and bulk requeues."""
     return {"reset_failures": "keep_failures" not in form, "spare_outdated": "spare_outdated" in form}
 
 
-def _requeue_options(form: QueryDict, _job: Job) -> dict[str, Any]:
-    return requeue_choices(form) | {"spare_discarded": "discarded" not in form}
+def _parse_single_requeue_form(form: QueryDict, _job: Job) -> dict[str, Any]:
+    return parse_requeue_form(form) | {"spare_discarded": "discarded" not in form}
 
 
-def discard_choices(form: QueryDict) -> dict[str, Any]:
+def parse_discard_form(form: QueryDict) -> dict[str, Any]:
     """Parse the discard form's options. Raises ValidationError."""
     try:
         return {"note": check_note(form.get("note", "").strip()), "done": "done" in form}
@@ -92,54 +92,59 @@ def discard_choices(form: QueryDict) -> dict[str, Any]:
         raise ValidationError(str(error)) from error
 
 
-def field_value(kind: forms.Field, typed: str | None, label: str, example: str) -> Any:
+def clean_field(kind: forms.Field, typed: str | None, label: str, example: str) -> Any:
     """Clean a form value. The ValidationError names the field and the input, and gives a valid example."""
     try:
         return kind.clean(typed)
     except ValidationError as error:
-        raise _refusal(label, typed, " ".join(error.messages), example) from error
+        raise _invalid_input_error(label, typed, " ".join(error.messages), example) from error
 
 
-def _refusal(label: str, typed: str | None, reason: str, example: str) -> ValidationError:
+def _invalid_input_error(label: str, typed: str | None, reason: str, example: str) -> ValidationError:
     return ValidationError(
         _("%(label)s cannot be %(typed)s. %(reason)s For example: %(example)s"),
-        params={"label": label, "typed": shown(typed or ""), "reason": reason, "example": example},
+        params={"label": label, "typed": short_repr(typed or ""), "reason": reason, "example": example},
     )
 
 
-def _due_at(form: QueryDict, job: Job) -> dict[str, Any]:
+def _parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
     now, zone = clock.read(jobs_database()), timezone.get_current_timezone()
     label, typed = _("Due"), form.get("due_at")
     example = f"{(now + timedelta(days=1)).astimezone(zone):%Y-%m-%d} 12:00"
     # Browsers send an <input type="datetime-local"> in these formats.
-    read = field_value(
+    read = clean_field(
         forms.DateTimeField(input_formats=["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"]), typed, label, example
     )
     try:
-        due_at = checked_instant(read, label)
+        due_at = check_datetime(read, label)
     except ValueError as error:
-        raise _refusal(label, typed, str(error), example) from error
+        raise _invalid_input_error(label, typed, str(error), example) from error
     if due_at < now:  # a browser sends 12/31/26 as the year 26
         reason = _("That is %(instant)s, which is past. Check the year, or press Run now.")
-        raise _refusal(label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example)
+        raise _invalid_input_error(
+            label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example
+        )
     if job.state in PENDING and job.expires_at and to_utc(job.expires_at) <= due_at:
         reason = _("The job expires by then. To remove its expiry, cancel and requeue it first.")
         raise ValidationError(reason)
     return {"due_at": due_at}
 
 
-def _changes(form: QueryDict, job: Job) -> dict[str, Any]:
+def _parse_move_form(form: QueryDict, job: Job) -> dict[str, Any]:
     # Write only the fields that the user edited: somebody else may have changed the others.
     before = {
         "priority": form.get("shown_priority", str(job.priority)),
         "queue": form.get("shown_queue", job.queue),
     }
-    priority = field_value(
-        WholeField(min_value=LOWEST, max_value=HIGHEST), form.get("priority"), _("Priority"), "10"
+    priority = clean_field(
+        StrictIntegerField(min_value=MIN_PRIORITY, max_value=MAX_PRIORITY),
+        form.get("priority"),
+        _("Priority"),
+        "10",
     )
     queue = form.get("queue", "")
     if queue != before["queue"]:
-        queue = _queue(queue)
+        queue = _clean_queue_name(queue)
     options = {
         name: value
         for name, value in (("priority", priority), ("queue", queue))
@@ -150,15 +155,15 @@ def _changes(form: QueryDict, job: Job) -> dict[str, Any]:
     return options
 
 
-def _queue(typed: str) -> str:
-    queue = field_value(forms.CharField(max_length=QUEUE_LENGTH), cleaned(typed), _("Queue"), "default")
+def _clean_queue_name(typed: str) -> str:
+    queue = clean_field(forms.CharField(max_length=QUEUE_LENGTH), clean_input(typed), _("Queue"), "default")
     try:
-        return check_new_queue(queue, "the job")
+        return check_queue_and_warn(queue, "the job")
     except InvalidJob as error:
-        raise _refusal(_("Queue"), typed, str(error), "default") from error
+        raise _invalid_input_error(_("Queue"), typed, str(error), "default") from error
 
 
-def _event(form: QueryDict, _job: Job) -> dict[str, Any]:
+def _parse_event_form(form: QueryDict, _job: Job) -> dict[str, Any]:
     typed = form.get("value", "").strip()
     try:
         name = check_step_word(form.get("name"), "The event's name")
@@ -167,18 +172,18 @@ def _event(form: QueryDict, _job: Job) -> dict[str, Any]:
         raise ValidationError(str(error)) from error
     except (RecursionError, ValueError) as error:
         reason = _("It must be JSON, so put a string in straight double quotes.")
-        raise _refusal(_("Value"), typed, reason, '"ana", 7, true') from error
+        raise _invalid_input_error(_("Value"), typed, reason, '"ana", 7, true') from error
 
 
 CANCEL = Operation(
     verb="cancel",
     permission="django_backwave.cancel_job",
     run=actions.cancel,
-    changes={
+    log_messages={
         CancelResult.CANCELLED: gettext_lazy("Cancelled."),
         CancelResult.ASKED_TO_STOP: gettext_lazy("Asked to stop."),
     },
-    single={
+    result_messages={
         CancelResult.CANCELLED: gettext_lazy("The job was cancelled. It had not started and will not run."),
         CancelResult.ASKED_TO_STOP: gettext_lazy(
             "The job is running and was asked to stop. The request reaches its handler at the next "
@@ -193,8 +198,8 @@ REQUEUE = Operation(
     permission="django_backwave.requeue_job",
     # Another operator may have discarded the job since the page was shown.
     run=partial(actions.requeue, spare_discarded=True),
-    changes={RequeueResult.REQUEUED: gettext_lazy("Requeued.")},
-    single={
+    log_messages={RequeueResult.REQUEUED: gettext_lazy("Requeued.")},
+    result_messages={
         RequeueResult.REQUEUED: gettext_lazy("The job was requeued."),
         RequeueResult.NOT_REQUEUEABLE: gettext_lazy(
             "Nothing was changed: only dead-lettered, quarantined and cancelled jobs can be requeued."
@@ -214,73 +219,76 @@ REQUEUE = Operation(
             "requeue it again."
         ),
     },
-    options=_requeue_options,
+    options=_parse_single_requeue_form,
 )
 
 DISCARD = Operation(
     verb="discard",
     permission=CANCEL.permission,
     run=discard.discard,
-    changes={DiscardResult.DISCARDED: gettext_lazy("Discarded.")},
-    single={
+    log_messages={DiscardResult.DISCARDED: gettext_lazy("Discarded.")},
+    result_messages={
         DiscardResult.DISCARDED: gettext_lazy("The job was discarded. It no longer counts as a dead letter."),
         DiscardResult.NOT_DISCARDABLE: gettext_lazy(
             "Nothing was changed: only dead-lettered and quarantined jobs can be discarded."
         ),
     },
-    options=lambda form, _job: discard_choices(form),
+    options=lambda form, _job: parse_discard_form(form),
 )
 
-_RUNNING = gettext_lazy("Nothing was changed: the job is already running.")
-_FINISHED = gettext_lazy("Nothing was changed: the job has finished.")
-_NOT_RESCHEDULED: dict[Enum, Any] = {
-    RescheduleResult.RUNNING: _RUNNING,
-    RescheduleResult.ALREADY_FINISHED: _FINISHED,
+_RUNNING_MESSAGE = gettext_lazy("Nothing was changed: the job is already running.")
+_FINISHED_MESSAGE = gettext_lazy("Nothing was changed: the job has finished.")
+_NOT_RESCHEDULED_MESSAGES: dict[Enum, Any] = {
+    RescheduleResult.RUNNING: _RUNNING_MESSAGE,
+    RescheduleResult.ALREADY_FINISHED: _FINISHED_MESSAGE,
 }
 
 RESCHEDULE = Operation(
     verb="reschedule",
-    permission=OPERATE,
+    permission=OPERATE_PERMISSION,
     run=adjust.reschedule,
-    changes={RescheduleResult.RESCHEDULED: gettext_lazy("Rescheduled.")},
-    single={RescheduleResult.RESCHEDULED: gettext_lazy("The job was rescheduled."), **_NOT_RESCHEDULED},
-    options=_due_at,
+    log_messages={RescheduleResult.RESCHEDULED: gettext_lazy("Rescheduled.")},
+    result_messages={
+        RescheduleResult.RESCHEDULED: gettext_lazy("The job was rescheduled."),
+        **_NOT_RESCHEDULED_MESSAGES,
+    },
+    options=_parse_reschedule_form,
 )
 
 RUN_NOW = Operation(
     verb="run_now",
-    permission=OPERATE,
+    permission=OPERATE_PERMISSION,
     run=adjust.run_now,
-    changes={RescheduleResult.RESCHEDULED: gettext_lazy("Made due now.")},
-    single={
+    log_messages={RescheduleResult.RESCHEDULED: gettext_lazy("Made due now.")},
+    result_messages={
         RescheduleResult.RESCHEDULED: gettext_lazy("The job is due now."),
         RescheduleResult.IN_SEQUENCE: gettext_lazy(
             "Nothing was changed: the job waits for the earlier jobs of its sequence."
         ),
-        **_NOT_RESCHEDULED,
+        **_NOT_RESCHEDULED_MESSAGES,
     },
 )
 
 MOVE = Operation(
     verb="move",
-    permission=OPERATE,
+    permission=OPERATE_PERMISSION,
     run=adjust.change,
-    changes={ChangeResult.CHANGED: gettext_lazy("Priority or queue changed.")},
-    single={
+    log_messages={ChangeResult.CHANGED: gettext_lazy("Priority or queue changed.")},
+    result_messages={
         ChangeResult.CHANGED: gettext_lazy("The job's priority or queue was changed."),
-        ChangeResult.RUNNING: _RUNNING,
-        ChangeResult.ALREADY_FINISHED: _FINISHED,
+        ChangeResult.RUNNING: _RUNNING_MESSAGE,
+        ChangeResult.ALREADY_FINISHED: _FINISHED_MESSAGE,
         ChangeResult.KEYED: gettext_lazy("Nothing was changed: a job with a key can't change its queue."),
     },
-    options=_changes,
+    options=_parse_move_form,
 )
 
 RUN_AGAIN = Operation(
     verb="run_again",
     permission=REQUEUE.permission,
     run=operations.run_again,
-    changes={RunAgainResult.ENQUEUED: gettext_lazy("Run again as a new generation.")},
-    single={
+    log_messages={RunAgainResult.ENQUEUED: gettext_lazy("Run again as a new generation.")},
+    result_messages={
         RunAgainResult.ENQUEUED: gettext_lazy("The same work was enqueued as generation {generation}: {job}"),
         RunAgainResult.NO_KEY: gettext_lazy(
             "Nothing was changed: the job has no key, so it has no generations. Requeue it, or enqueue the "
@@ -298,64 +306,66 @@ RUN_AGAIN = Operation(
 
 SEND_EVENT = Operation(
     verb="send_event",
-    permission=OPERATE,
+    permission=OPERATE_PERMISSION,
     run=events.send,
-    changes={SendResult.SENT: gettext_lazy("Sent an event.")},
-    single={
+    log_messages={SendResult.SENT: gettext_lazy("Sent an event.")},
+    result_messages={
         SendResult.SENT: gettext_lazy("The event was sent."),
         SendResult.NOT_AWAITED: gettext_lazy(
             "Nothing was sent: the job no longer waits for this event, or has been sent one already."
         ),
     },
-    options=_event,
+    options=_parse_event_form,
 )
 
 OPERATIONS = (CANCEL, REQUEUE, DISCARD, RESCHEDULE, RUN_NOW, MOVE, RUN_AGAIN, SEND_EVENT)
 BY_VERB = {operation.verb: operation for operation in OPERATIONS}
 
-GONE = gettext_lazy("Nothing was changed: the job no longer exists.")
+JOB_GONE_MESSAGE = gettext_lazy("Nothing was changed: the job no longer exists.")
 
 
-def operate_on(
+def run_operation(
     request: HttpRequest, operation: Operation, job_ids: Sequence[UUID], **options: Any
-) -> Mapping[UUID, Outcome]:
+) -> Mapping[UUID, OperationResult]:
     """Run an operation on jobs, and write Django's admin log. Return the result for each existing job."""
     if operation is CANCEL:
-        _warn_of_children(request, job_ids)
+        _warn_about_children(request, job_ids)
     outcomes = operation.run(job_ids, actor=actor_of(request), using=jobs_database(), **options)
-    log(request, operation, {job_id: _result(outcome) for job_id, outcome in outcomes.items()})
-    _tell_of_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
+    write_admin_log(
+        request, operation, {job_id: _result_code(outcome) for job_id, outcome in outcomes.items()}
+    )
+    _report_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
     return {id: outcomes[id] for id in job_ids if id in outcomes}
 
 
-def _tell_of_descendants(request: HttpRequest, outcomes: list[Outcome]) -> None:
+def _report_descendants(request: HttpRequest, outcomes: list[OperationResult]) -> None:
     if outcomes:
-        counts = _(", ").join(counted(REQUEUE, Counter(map(_result, outcomes))))
+        counts = _(", ").join(describe_counts(REQUEUE, Counter(map(_result_code, outcomes))))
         messages.info(
             request,
             _("Jobs that had been cancelled because of an earlier one: %(counts)s.") % {"counts": counts},
         )
 
 
-def _warn_of_children(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
-    if count := latches.waiting_children(list(job_ids), most=MOST_PARENTS, using=jobs_database()):
+def _warn_about_children(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
+    if count := latches.count_waiting_children(list(job_ids), most=MAX_PARENTS, using=jobs_database()):
         text = ngettext(
             "The cancel also reaches %(count)s job that comes next, and so on. A requeue undoes that.",
             "The cancel also reaches %(count)s jobs that come next, and so on. A requeue undoes that.",
             count,
         )
-        suffix = "+" if count == MOST_PARENTS else ""
+        suffix = "+" if count == MAX_PARENTS else ""
         messages.warning(request, text % {"count": f"{count:,}{suffix}"})
 
 
-def _result(outcome: Outcome) -> Enum:
+def _result_code(outcome: OperationResult) -> Enum:
     return outcome.result if isinstance(outcome, RunAgain) else outcome
 
 
-def log(request: HttpRequest, operation: Operation, results: Mapping[UUID, Enum]) -> None:
+def write_admin_log(request: HttpRequest, operation: Operation, results: Mapping[UUID, Enum]) -> None:
     """Write an entry to Django's admin log for each job that was changed."""
     using = jobs_database()
-    for result, line in operation.changes.items():
+    for result, line in operation.log_messages.items():
         changed = [job_id for job_id, job_result in results.items() if job_result is result]
         if changed:
             jobs = Job.objects.using(using).filter(pk__in=changed).only("pk", "name").order_by("pk")
@@ -367,53 +377,55 @@ def actor_of(request: HttpRequest) -> str:
     return f"{request.user.get_username()} (id {request.user.pk})"
 
 
-def tell_one(request: HttpRequest, operation: Operation, outcome: Outcome | None, *, site: str) -> None:
+def report_result(
+    request: HttpRequest, operation: Operation, outcome: OperationResult | None, *, site: str
+) -> None:
     """Show the result for one job, with links into this admin site."""
     if outcome is None:
-        messages.warning(request, GONE)
+        messages.warning(request, JOB_GONE_MESSAGE)
         return
-    result = _result(outcome)
-    level = messages.SUCCESS if result in operation.changes else messages.WARNING
-    text = operation.single[result]
-    text = _naming(text, outcome, site) if isinstance(outcome, RunAgain) else text
+    result = _result_code(outcome)
+    level = messages.SUCCESS if result in operation.log_messages else messages.WARNING
+    text = operation.result_messages[result]
+    text = _format_run_again_message(text, outcome, site) if isinstance(outcome, RunAgain) else text
     messages.add_message(request, level, text)
 
 
-def _naming(text: Any, outcome: RunAgain, site: str) -> str:
+def _format_run_again_message(text: Any, outcome: RunAgain, site: str) -> str:
     """Fill a "Run again" message with the generation number and a link to that job."""
-    job = NOTHING
+    job = NO_VALUE
     if outcome.job_id is not None:
-        job = linked(address("job_change", outcome.job_id, site=site), outcome.job_id)
+        job = link_or_text(admin_url("job_change", outcome.job_id, site=site), outcome.job_id)
     return format_html(str(text), generation=outcome.generation, job=job)
 
 
-def tell_many(
-    request: HttpRequest, operation: Operation, outcomes: Iterable[Outcome], *, selected: int
+def report_results(
+    request: HttpRequest, operation: Operation, outcomes: Iterable[OperationResult], *, selected: int
 ) -> None:
     """Show how many jobs had each result, such as "3 cancelled, 1 asked to stop, 2 already finished"."""
-    counts = Counter(map(_result, outcomes))
+    counts = Counter(map(_result_code, outcomes))
     missing = selected - counts.total()
-    parts = counted(operation, counts)
+    parts = describe_counts(operation, counts)
     if missing:
         parts.append(ngettext("%(count)d not found", "%(count)d not found", missing) % {"count": missing})
-    tell_counts(request, operation, counts, parts)
+    report_counts(request, operation, counts, parts)
 
 
-def tell_counts(
+def report_counts(
     request: HttpRequest, operation: Operation, counts: Counter[Enum], parts: Sequence[str]
 ) -> None:
     """Show the counts as a success message, or as a warning if nothing was changed."""
-    changed = any(counts[result] for result in operation.changes)
+    changed = any(counts[result] for result in operation.log_messages)
     level = messages.SUCCESS if changed else messages.WARNING
     messages.add_message(request, level, _(", ").join(parts))
 
 
-def counted(operation: Operation, counts: Counter[Enum]) -> list[str]:
+def describe_counts(operation: Operation, counts: Counter[Enum]) -> list[str]:
     """Return a phrase such as "3 cancelled" for each result that occurred."""
-    return [_counted(result, counts[result]) for result in operation.single if counts[result]]
+    return [_describe_count(result, counts[result]) for result in operation.result_messages if counts[result]]
 
 
-def _counted(result: Enum, count: int) -> str:
+def _describe_count(result: Enum, count: int) -> str:
     busy = ngettext(
         "%(count)d skipped because its key has an unfinished generation",
         "%(count)d skipped because their keys have an unfinished generation",

@@ -15,11 +15,11 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import job_link
-from django_backwave.admin.common.table import TEXT, Table
+from django_backwave.admin.common.table import TEXT_COLUMN, Table
 from django_backwave.admin.jobs import key_panel, list_cells
-from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.operations import REQUEUE, RUN_AGAIN, Operation
-from django_backwave.base.durations import NOTHING
+from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import TERMINAL
 from django_backwave.models import Job
@@ -30,35 +30,37 @@ from django_backwave.store.operate.bulk import REQUEUEABLES
 from django_backwave.store.reads import generations
 
 #: The maximum number of rows in the table.
-MOST = 10
+MAX_ROWS = 10
 
 
-def for_operation(
-    request: HttpRequest, model_admin: JobAccess, operation: Operation, job_ids: Collection[UUID]
+def table_for_operation(
+    request: HttpRequest, model_admin: BaseJobAdmin, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
     """Return the table of outdated jobs among those that the operation would requeue or run again."""
     if operation not in (REQUEUE, RUN_AGAIN):
         return None
     taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
     jobs = model_admin.get_queryset(request).filter(taken, pk__in=job_ids, key__isnull=False)
-    return table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
+    return outdated_jobs_table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
 
 
-def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> Table | None:
+def outdated_jobs_table(
+    request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
+) -> Table | None:
     """Return a table of the given jobs whose key has a newer generation, or None if there are none.
 
     A job is listed even if the newer one is requeued too, since that may finish before this job's batch.
     """
     using, site = jobs_database(), model_admin.admin_site.name
-    newest = outdated_generations.among(job_ids, using=using)
+    newest = outdated_generations.find_outdated(job_ids, using=using)
     if not newest:
         return None
     visible: Any = model_admin.get_queryset(request)
-    shown = visible.filter(pk__in=nlargest(MOST, newest)).defer(*model_admin.list_defer)
+    shown = visible.filter(pk__in=nlargest(MAX_ROWS, newest)).defer(*model_admin.list_defer)
     jobs = list(shown.order_by("-pk"))
     details = model_admin.details(request, jobs)
     newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
-    newer_jobs = generations.states_of(newer_ids, using=using)
+    newer_jobs = generations.jobs_by_id(newer_ids, using=using)
     phases = phases_of(newer_jobs.values(), using=using)
     newer = {
         pk: format_html("{} {}", job_link(pk, site), display.state_badge(job, phases.get(pk)))
@@ -71,20 +73,20 @@ def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID
     )
     return Table(
         title % {"count": f"{len(newest):,}"},
-        {_("Job"): TEXT, _("Name"): TEXT, _("Newest job of its key"): TEXT},
+        {_("Job"): TEXT_COLUMN, _("Name"): TEXT_COLUMN, _("Newest job of its key"): TEXT_COLUMN},
         [
             (
                 job_link(job.pk, site),
                 list_cells.name_cell(job, details[job.pk]),
-                newer.get(newest[job.pk]) or _pruned(job),
+                newer.get(newest[job.pk]) or _render_pruned_newest(job),
             )
             for job in jobs
         ],
-        more=_("These are the latest %(count)d.") % {"count": MOST} if len(newest) > MOST else "",
+        more=_("These are the latest %(count)d.") % {"count": MAX_ROWS} if len(newest) > MAX_ROWS else "",
     )
 
 
-def _pruned(job: Job) -> str:
+def _render_pruned_newest(job: Job) -> str:
     """Render the final state of a key's newest job if it was pruned, or a dash if it is only hidden."""
-    row = generations.row(job.queue, job.key or "", using=jobs_database())
-    return key_panel.pruned(row) if row and row.settled_as is not None else NOTHING
+    row = generations.key_row(job.queue, job.key or "", using=jobs_database())
+    return key_panel.render_pruned_generation(row) if row and row.settled_as is not None else NO_VALUE

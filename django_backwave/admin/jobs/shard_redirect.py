@@ -12,44 +12,44 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import databases
 from django_backwave.admin.common.base import ReadOnlyAdmin
-from django_backwave.admin.common.links import address, linked
-from django_backwave.admin.common.routing import outside, working_on
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.admin.common.routing import original_routing, using_database
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import DELIVER
 
 
-def lead(
+def redirect_to_other_database(
     page: ReadOnlyAdmin, request: HttpRequest, ids: Collection[UUID], *, may_leave: bool
 ) -> HttpResponse | None:
     """Look for jobs in the other databases.
 
     With ``may_leave``, return a redirect to a single match. Otherwise, add messages that name the databases.
     """
-    text, sites = " ".join(sorted(map(str, ids))), databases.sites(page.admin_site)
-    found = _find(page, request, text)
+    text, sites = " ".join(sorted(map(str, ids))), databases.site_names_by_alias(page.admin_site)
+    found = _search_other_databases(page, request, text)
     if may_leave and len(found) == 1:
         [(job_id, alias)] = found.items()
         if alias in sites:
             messages.info(request, _("This job is in the database %(database)s.") % {"database": alias})
-            return HttpResponseRedirect(address("job_change", job_id, site=sites[alias]))
+            return HttpResponseRedirect(admin_url("job_change", job_id, site=sites[alias]))
     for alias in dict.fromkeys(found.values()):
         notice = _("The database %(database)s has jobs that you look for.") % {"database": alias}
-        link = databases.how_to_get_sites()
+        link = databases.missing_sites_hint()
         if alias in sites:
-            link = linked(
-                address("job_changelist", site=sites[alias], query={SEARCH_VAR: text}), _("Show them")
+            link = link_or_text(
+                admin_url("job_changelist", site=sites[alias], query={SEARCH_VAR: text}), _("Show them")
             )
         messages.info(request, format_html("{} {}", notice, link))
     return None
 
 
-def _find(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, str]:
+def _search_other_databases(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, str]:
     here = jobs_database()
-    with outside():
-        aliases = dict.fromkeys([jobs_database(), *databases.with_own_site()])
+    with original_routing():
+        aliases = dict.fromkeys([jobs_database(), *databases.aliases_with_own_site()])
     found: dict[UUID, str] = {}
-    for figures in databases.figures_of([alias for alias in aliases if alias != here]):
-        for job_id, name in figures.read(partial(_visible, page, request, text, figures.using)) or ():
+    for figures in databases.metrics_readers([alias for alias in aliases if alias != here]):
+        for job_id, name in figures.read(partial(_search_database, page, request, text, figures.using)) or ():
             if name != DELIVER or job_id not in found:  # an outbox delivery shares its job's id
                 found[job_id] = figures.using
         if figures.failed:
@@ -58,7 +58,9 @@ def _find(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, st
     return found
 
 
-def _visible(page: ReadOnlyAdmin, request: HttpRequest, text: str, alias: str) -> list[tuple[UUID, str]]:
-    with working_on(alias):
+def _search_database(
+    page: ReadOnlyAdmin, request: HttpRequest, text: str, alias: str
+) -> list[tuple[UUID, str]]:
+    with using_database(alias):
         jobs, _duplicates = page.get_search_results(request, page.get_queryset(request), text)
         return list(jobs.values_list("pk", "name"))

@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads import job_list, ready_phases
-from django_backwave.store.reads.queues import Number
+from django_backwave.store.reads.queues import BoundedCount
 
 
 class StateCount(NamedTuple):
@@ -23,7 +23,7 @@ class StateCount(NamedTuple):
     is_shown: bool
 
 
-def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
+def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
     """Count all jobs, or those in ``limited_to``. The counts ignore filters, so the links drop them too."""
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
@@ -36,11 +36,11 @@ def of_states(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phas
 
 def _count_tabs(
     limited_to: QuerySet[Job] | None, *, by_phase: bool, using: str
-) -> Iterator[tuple[str, Any, Number]]:
+) -> Iterator[tuple[str, Any, BoundedCount]]:
     """Yield each tab's value of ``state``, its label and its count. ``by_phase`` divides the ready jobs."""
     for state, label in STATE_LABELS.items():
         if state is JobState.READY and by_phase:
             for phase, number in ready_phases.count_phases(limited_to, using=using).items():
                 yield phase.value, PHASE_LABELS[phase], number
         else:
-            yield state.label, label, job_list.count(state, limited_to, using=using)
+            yield state.label, label, job_list.count_in_state(state, limited_to, using=using)

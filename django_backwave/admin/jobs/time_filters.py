@@ -10,9 +10,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 
-EXAMPLE = "2026-03-01 14:30"
+EXAMPLE_TIME = "2026-03-01 14:30"
 
 
 class SinceFilter(TypedFilter):
@@ -21,33 +21,35 @@ class SinceFilter(TypedFilter):
     title = _("due or finished since")
     parameter_name = "since"
     lookup = "gte"
-    placeholder = EXAMPLE
+    placeholder = EXAMPLE_TIME
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Accept only year-first dates, because other orders of day and month are ambiguous."""
         try:
-            instant_in(value)
+            parse_timestamp(value)
         except ValidationError:
             rule = _("The clocks of %(zone)s skip or repeat this time. Add its offset, such as +01:00.")
         except (OverflowError, ValueError):
             rule = _("Type a date or a time in %(zone)s, with the year first, such as %(example)s.")
         else:
             return ""
-        return rule % {"zone": timezone.get_current_timezone_name(), "example": EXAMPLE}
+        return rule % {"zone": timezone.get_current_timezone_name(), "example": EXAMPLE_TIME}
 
     def condition(self, value: str) -> Q:
         """Select the jobs since this time, or before it in UntilFilter."""
-        return self.either(value)
+        return self.any_state_condition(value)
 
     @classmethod
-    def either(cls, value: str) -> Q:
+    def any_state_condition(cls, value: str) -> Q:
         """Return the condition for jobs in any state, on ``finished_at`` if set and else on ``due_at``."""
-        return cls.on("finished_at", value) | (Q(finished_at=None) & cls.on("due_at", value))
+        return cls.column_condition("finished_at", value) | (
+            Q(finished_at=None) & cls.column_condition("due_at", value)
+        )
 
     @classmethod
-    def on(cls, column: str, value: str) -> Q:
+    def column_condition(cls, column: str, value: str) -> Q:
         """Return the condition on one column, for jobs whose state determines which time applies."""
-        return Q(**{f"{column}__{cls.lookup}": instant_in(value)})
+        return Q(**{f"{column}__{cls.lookup}": parse_timestamp(value)})
 
 
 class UntilFilter(SinceFilter):
@@ -58,8 +60,8 @@ class UntilFilter(SinceFilter):
     lookup = "lt"
 
 
-def instant_in(typed: str) -> datetime:
+def parse_timestamp(typed: str) -> datetime:
     """Parse a typed date or time. Without an offset, it is in the current time zone."""
-    text = cleaned(typed).upper().replace(" UTC", "Z")  # why() and the logs write " UTC"
+    text = clean_input(typed).upper().replace(" UTC", "Z")  # why() and the logs write " UTC"
     read = datetime.fromisoformat(text)
     return to_utc(read if timezone.is_aware(read) else from_current_timezone(read))

@@ -3,7 +3,7 @@
 import re
 
 #: Matches a BackWave or Celery frame with its source lines. In an exception group, lines start with "|".
-_MACHINERY = re.compile(
+_INTERNAL_FRAME = re.compile(
     r'^(?P<bar>(?: +\| )?)  File "[^"\n]*'
     r"(?:django_backwave[/\\](?:worker|features|client|contrib|store|amqp|testing)|-packages[/\\]celery)"
     r'[/\\][^"\n]*", line .*\n(?:(?P=bar)    .*\n)*',
@@ -11,8 +11,8 @@ _MACHINERY = re.compile(
 )
 
 
-def shortened(traceback: str, *, message: str) -> str:
+def shorten_traceback(traceback: str, *, message: str) -> str:
     """Remove the internal frames, unless no others remain, and the error message at the end."""
-    app_frames = _MACHINERY.sub("", traceback)
+    app_frames = _INTERNAL_FRAME.sub("", traceback)
     text = app_frames if '  File "' in app_frames else traceback
     return text.removesuffix(f": {message}\n") if message else text

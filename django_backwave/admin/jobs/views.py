@@ -33,16 +33,16 @@ from django_backwave.admin.common.filters import (
     StateFilter,
     TagFilter,
 )
-from django_backwave.admin.common.links import address
-from django_backwave.admin.common.paging import Walk
-from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.common.links import admin_url
+from django_backwave.admin.common.paging import IndexWalk
+from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.time_filters import SinceFilter, UntilFilter
 from django_backwave.admin.jobs.wait_filters import LaneFilter, SequenceFilter, WaitsFilter
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
-from django_backwave.core.user_input import ids_in, read_name
+from django_backwave.core.user_input import find_job_ids, read_name
 from django_backwave.models import Job, Pause
-from django_backwave.store.database.transactions import non_atomic
+from django_backwave.store.database.transactions import non_atomic_view
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import changelist, databases, display, search
@@ -64,31 +64,31 @@ if TYPE_CHECKING:
     from django_backwave.admin.jobs import list_cells as job_rows
     from django_backwave.operations import names as name_reads
 else:
-    attempts = later("admin.jobs.attempts")
-    changelist = later("admin.common.changelist")
-    confirm = later("admin.jobs.confirm")
-    state_counts = later("admin.jobs.state_counts")
-    databases = later("admin.common.databases")
-    display = later("admin.common.display")
-    shard_redirect = later("admin.jobs.shard_redirect")
-    enqueue = later("admin.jobs.enqueue")
-    job_rows = later("admin.jobs.list_cells")
-    key_panel = later("admin.jobs.key_panel")
-    workflow_diagram = later("admin.jobs.workflow_diagram")
-    bulk_operations = later("admin.jobs.bulk_operations")
-    name_reads = later("operations.names")
-    operations = later("admin.jobs.operations")
-    outdated_generations = later("admin.jobs.outdated_generations")
-    detail_page = later("admin.jobs.detail_page")
-    search = later("admin.common.search")
-    step_timeline = later("admin.jobs.step_timeline")
-    index_choice = later("admin.jobs.index_choice")
+    attempts = lazy_module("admin.jobs.attempts")
+    changelist = lazy_module("admin.common.changelist")
+    confirm = lazy_module("admin.jobs.confirm")
+    state_counts = lazy_module("admin.jobs.state_counts")
+    databases = lazy_module("admin.common.databases")
+    display = lazy_module("admin.common.display")
+    shard_redirect = lazy_module("admin.jobs.shard_redirect")
+    enqueue = lazy_module("admin.jobs.enqueue")
+    job_rows = lazy_module("admin.jobs.list_cells")
+    key_panel = lazy_module("admin.jobs.key_panel")
+    workflow_diagram = lazy_module("admin.jobs.workflow_diagram")
+    bulk_operations = lazy_module("admin.jobs.bulk_operations")
+    name_reads = lazy_module("operations.names")
+    operations = lazy_module("admin.jobs.operations")
+    outdated_generations = lazy_module("admin.jobs.outdated_generations")
+    detail_page = lazy_module("admin.jobs.detail_page")
+    search = lazy_module("admin.common.search")
+    step_timeline = lazy_module("admin.jobs.step_timeline")
+    index_choice = lazy_module("admin.jobs.index_choice")
 
 #: The operations that can be applied to all jobs that match the list's filters.
-_TO_ALL = ("cancel", "requeue", "discard")
+_BULK_VERBS = ("cancel", "requeue", "discard")
 
 #: All operations on a single job. Each has its own URL.
-VERBS = (*_TO_ALL, "reschedule", "run_now", "move", "run_again", "send_event")
+VERBS = (*_BULK_VERBS, "reschedule", "run_now", "move", "run_again", "send_event")
 
 
 @admin.action(permissions=["cancel"], description=_("Cancel selected jobs"))
@@ -122,7 +122,7 @@ def run_again_selected(
 
 
 @admin.register(Job)
-class JobAdmin(JobAccess):
+class JobAdmin(BaseJobAdmin):
     """Shows jobs; changes them only through the store's functions for operators."""
 
     list_display = ("short_id", "name_column", "state_column", "when")
@@ -166,17 +166,17 @@ class JobAdmin(JobAccess):
 
     def text_search(self, request: HttpRequest, typed: str) -> Q:
         """Search names, and also arguments, keys and tags for those who may see them."""
-        return search.with_text(typed, secrets=request.user.has_perm(VIEW_PAYLOAD))
+        return search.search_condition(typed, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
-    def get_walk(self, values: dict[str, str | None]) -> Walk:
+    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
         """Choose a sort order that has an index, for the active filters."""
-        return index_choice.of_jobs(values)
+        return index_choice.choose_index(values)
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
         """Attach each row's ``details``, and ``error_url``, which lists the jobs with the same error."""
         super().prepare(request, rows)
         found = self.details(request, rows)
-        dropped = (changelist.BEFORE, changelist.AFTER, SEARCH_VAR)
+        dropped = (changelist.BEFORE_VAR, changelist.AFTER_VAR, SEARCH_VAR)
         kept = {name: value for name, value in request.GET.items() if name not in dropped}
         for row in rows:
             row.details = found[row.pk]
@@ -201,8 +201,10 @@ class JobAdmin(JobAccess):
     @admin.display(description=_("due or finished"))
     def when(self, job: Any) -> SafeString:
         """The finish time or else the due time, with the run time or age below."""
-        took = detail_page.took(job, job.read_at, is_discarded=job.details.is_discarded)
-        return display.two_lines(display.relative_only(job.finished_at or job.due_at, job.read_at), took)
+        took = detail_page.describe_run_time(job, job.read_at, is_discarded=job.details.is_discarded)
+        return display.two_lines(
+            display.relative_with_tooltip(job.finished_at or job.due_at, job.read_at), took
+        )
 
     # Operations.
 
@@ -210,20 +212,22 @@ class JobAdmin(JobAccess):
         self, request: HttpRequest, operation: operations.Operation
     ) -> HttpResponse | None:
         """Return the confirmation page for the selected jobs, or run the operation once it is confirmed."""
-        if confirm.CONFIRMED not in request.POST:
-            selected = sorted(_selected(request))
-            hidden = [("action", f"{operation.verb}_selected"), (confirm.CONFIRMED, "yes")]
+        if confirm.CONFIRMED_FIELD not in request.POST:
+            selected = sorted(_selected_ids(request))
+            hidden = [("action", f"{operation.verb}_selected"), (confirm.CONFIRMED_FIELD, "yes")]
             hidden += [(ACTION_CHECKBOX_NAME, str(job_id)) for job_id in selected]
             back = request.get_full_path()
-            old = outdated_generations.for_operation(request, self, operation, selected)
+            old = outdated_generations.table_for_operation(request, self, operation, selected)
             if old or operation is not operations.REQUEUE:  # a requeue asks only about old generations
-                return confirm.page(request, self, operation, selected, back=back, hidden=hidden, old=old)
+                return confirm.confirmation_page(
+                    request, self, operation, selected, back=back, hidden=hidden, old=old
+                )
         try:
-            options = operations.discard_choices(request.POST) if operation is operations.DISCARD else {}
+            options = operations.parse_discard_form(request.POST) if operation is operations.DISCARD else {}
         except ValidationError as error:
             self.message_user(request, " ".join(error.messages), messages.ERROR)
         else:
-            options |= operations.requeue_choices(request.POST) if operation is operations.REQUEUE else {}
+            options |= operations.parse_requeue_form(request.POST) if operation is operations.REQUEUE else {}
             self.operate_on_selected(request, operation, **options)
         return None
 
@@ -234,16 +238,16 @@ class JobAdmin(JobAccess):
 
         Django's "select all" is ignored, and a checked job is included even if it has left the filtered list.
         """
-        selected = _selected(request)
+        selected = _selected_ids(request)
         visible = self.get_queryset(request).filter(pk__in=selected).values_list("pk", flat=True)
-        results = operations.operate_on(request, operation, sorted(visible.order_by()), **options)
-        operations.tell_many(request, operation, results.values(), selected=len(selected))
+        results = operations.run_operation(request, operation, sorted(visible.order_by()), **options)
+        operations.report_results(request, operation, results.values(), selected=len(selected))
 
     def response_action(
         self, request: HttpRequest, queryset: QuerySet[Job], *args: Any, **options: Any
     ) -> Any:
         """Reject a malformed id before Django uses it in a query."""
-        _selected(request)
+        _selected_ids(request)
         return super().response_action(request, queryset, *args, **options)
 
     def get_urls(self) -> list[Any]:
@@ -256,7 +260,10 @@ class JobAdmin(JobAccess):
             return path(route, view, name=f"django_backwave_job_{name}")
 
         guarded = self.admin_site.admin_view
-        to_all = {verb: non_atomic(guarded(partial(self._matching_view, verb=verb))) for verb in _TO_ALL}
+        to_all = {
+            verb: non_atomic_view(guarded(partial(self._bulk_operation_view, verb=verb)))
+            for verb in _BULK_VERBS
+        }
         buttons = {verb: guarded(partial(self._button_view, verb=verb)) for verb in VERBS}
         return [
             *(job_path(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in to_all.items()),
@@ -267,11 +274,11 @@ class JobAdmin(JobAccess):
             *super().get_urls(),
         ]
 
-    def _matching_view(self, request: HttpRequest, verb: str) -> HttpResponse:
-        return bulk_operations.matching_view(request, self, operations.BY_VERB[verb])
+    def _bulk_operation_view(self, request: HttpRequest, verb: str) -> HttpResponse:
+        return bulk_operations.bulk_operation_view(request, self, operations.BY_VERB[verb])
 
     def _enqueue_view(self, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
-        return enqueue.view(self, request, object_id)
+        return enqueue.enqueue_view(self, request, object_id)
 
     def _button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         return self.operation_view(request, object_id=object_id, operation=operations.BY_VERB[verb])
@@ -280,38 +287,46 @@ class JobAdmin(JobAccess):
         """Add the state tabs and the bulk operation links. Look in other databases for ids not found here."""
         limited_to = self.get_queryset(request) if self.visible(request) else None
         context = {
-            "matching_links": bulk_operations.links(self, request),
+            "matching_links": bulk_operations.operation_links(self, request),
             # The template calls this lazily, so a denied request or an action runs no count queries.
             "state_counts": partial(
-                state_counts.of_states, request, limited_to, by_phase=self.filters_by_phase(request)
+                state_counts.state_tabs, request, limited_to, by_phase=self.filters_by_phase(request)
             ),
         }
         response = super().changelist_view(request, context | (extra_context or {}))
         shown = (getattr(response, "context_data", None) or {}).get("cl")
-        if shown is None or shown.is_popup or not shown.query or not databases.are_several(self.admin_site):
+        if (
+            shown is None
+            or shown.is_popup
+            or not shown.query
+            or not databases.has_several_databases(self.admin_site)
+        ):
             return response
-        missing = ids_in(shown.query)[0] - {job.pk for job in shown.result_list}
+        missing = find_job_ids(shown.query)[0] - {job.pk for job in shown.result_list}
         if not 0 < len(missing) <= self.list_per_page:
             return response
-        return shard_redirect.lead(self, request, missing, may_leave=not shown.result_list) or response
+        return (
+            shard_redirect.redirect_to_other_database(self, request, missing, may_leave=not shown.result_list)
+            or response
+        )
 
     def _get_obj_does_not_exist_redirect(self, request: HttpRequest, opts: Any, object_id: str) -> Any:
         """Look in the other databases before saying that there is no such job."""
-        ids = ids_in(object_id)[0]
+        ids = find_job_ids(object_id)[0]
         if (
             len(ids) != 1
-            or not databases.are_several(self.admin_site)
+            or not databases.has_several_databases(self.admin_site)
             or not self.has_view_permission(request)
             or self.get_queryset(request).filter(pk__in=ids).exists()  # the job is here, but unreadable
         ):
             return super()._get_obj_does_not_exist_redirect(request, opts, object_id)  # type: ignore[misc]
         if request.method == "POST":
             messages.warning(request, _("Nothing was changed."))
-        if response := shard_redirect.lead(self, request, ids, may_leave=True):
+        if response := shard_redirect.redirect_to_other_database(self, request, ids, may_leave=True):
             return response
         text = _("The job %(id)s is not in the database %(database)s.")
         messages.warning(request, text % {"id": min(ids), "database": jobs_database()})
-        return HttpResponseRedirect(address("job_changelist", site=self.admin_site.name))
+        return HttpResponseRedirect(admin_url("job_changelist", site=self.admin_site.name))
 
     def operation_view(
         self, request: HttpRequest, object_id: str, operation: operations.Operation
@@ -324,15 +339,15 @@ class JobAdmin(JobAccess):
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[no-any-return]
         if not self.has_view_permission(request, job):  # a project may decide it for each job
             raise PermissionDenied
-        back = address("job_change", job.pk, site=self.admin_site.name, query=request.GET)
+        back = admin_url("job_change", job.pk, site=self.admin_site.name, query=request.GET)
         if request.method == "POST":
-            self._operate(request, operation, job)
-        elif confirm.asks_about(operation, job):
-            old = outdated_generations.for_operation(request, self, operation, [job.pk])
-            return confirm.page(request, self, operation, [job.pk], back=back, old=old)
+            self._operate_on_job(request, operation, job)
+        elif confirm.needs_confirmation(operation, job):
+            old = outdated_generations.table_for_operation(request, self, operation, [job.pk])
+            return confirm.confirmation_page(request, self, operation, [job.pk], back=back, old=old)
         return HttpResponseRedirect(back)
 
-    def _operate(self, request: HttpRequest, operation: operations.Operation, job: Job) -> None:
+    def _operate_on_job(self, request: HttpRequest, operation: operations.Operation, job: Job) -> None:
         try:
             options = operation.options(request.POST, job)
         except ValidationError as error:
@@ -343,10 +358,10 @@ class JobAdmin(JobAccess):
             if "queue" in options
             else None
         )
-        results = operations.operate_on(request, operation, [job.pk], **options)
-        operations.tell_one(request, operation, results.get(job.pk), site=self.admin_site.name)
+        results = operations.run_operation(request, operation, [job.pk], **options)
+        operations.report_result(request, operation, results.get(job.pk), site=self.admin_site.name)
         if queue is not None and not queue.known:
-            messages.warning(request, display.unknown(queue))
+            messages.warning(request, display.unknown_name_warning(queue))
 
     # A job's page.
 
@@ -394,7 +409,7 @@ class JobAdmin(JobAccess):
         if job is None:
             raise Http404
         secrets = request.user.has_perm(VIEW_PAYLOAD)
-        found = attempts.of(job, now=self.now(), secrets=secrets, most=1, using=jobs_database())
+        found = attempts.load_attempts(job, now=self.now(), secrets=secrets, most=1, using=jobs_database())
         request.current_app = self.admin_site.name
         context = {"attempts": found, "opts": self.opts, "original": job}
         return TemplateResponse(request, "admin/django_backwave/latest_attempt.html", context)
@@ -410,16 +425,16 @@ class JobAdmin(JobAccess):
         now, using, site = self.now(), jobs_database(), self.admin_site.name
         return {
             "title": job.name,
-            "page": detail_page.job_page(
+            "page": detail_page.build_job_page(
                 job, now=now, secrets=secrets, may=may, visible=self.visible(request), site=site, using=using
             ),
             "may_resume": self._may_resume(request),
-            "key": key_panel.key_part(job, now=now, may_run=may["requeue"], site=site, using=using),
-            "workflow": workflow_diagram.Picture(
+            "key": key_panel.build_key_panel(job, now=now, may_run=may["requeue"], site=site, using=using),
+            "workflow": workflow_diagram.WorkflowDiagram(
                 job.pk, self.get_queryset(request), site=site, by_phase=self.filters_by_phase(request)
             ),
-            "steps": step_timeline.timeline(job, now=now, secrets=secrets, using=using),
-            "prepared": key_panel.prepared(job, now=now, using=using),
+            "steps": step_timeline.timeline_table(job, now=now, secrets=secrets, using=using),
+            "prepared": key_panel.prepared_enqueue_rows(job, now=now, using=using),
         }
 
     def _may_resume(self, request: HttpRequest) -> bool:
@@ -428,7 +443,7 @@ class JobAdmin(JobAccess):
         return isinstance(pauses, ReadOnlyAdmin) and pauses.may_operate(request)
 
 
-def _selected(request: HttpRequest) -> set[UUID]:
+def _selected_ids(request: HttpRequest) -> set[UUID]:
     try:
         return {UUID(value) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)}
     except ValueError as error:

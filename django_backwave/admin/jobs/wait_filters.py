@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import Q, QuerySet
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.filters import MOST_SUGGESTIONS, TypedFilter
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.common.filters import MAX_SUGGESTIONS, TypedFilter
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import KEY_LENGTH, LANE_LENGTH
 from django_backwave.core.states import READY, WAITING
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.models import JobSequence, Limit
 from django_backwave.store.database import clock
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from django_backwave.monitoring.reads import limits as limit_reads
     from django_backwave.store.latches import queries as latch_rows
 else:
-    core_limits = later("core.limits")
-    latch_reads = later("monitoring.reads.latches")
-    latch_rows = later("store.latches.queries")
-    limit_reads = later("monitoring.reads.limits")
-    job_list = later("monitoring.reads.job_list")
+    core_limits = lazy_module("core.limits")
+    latch_reads = lazy_module("monitoring.reads.latches")
+    latch_rows = lazy_module("store.latches.queries")
+    limit_reads = lazy_module("monitoring.reads.limits")
+    job_list = lazy_module("monitoring.reads.job_list")
 
-WAITS = {
+WAIT_LABELS = {
     "due": _("a worker"),
     "later": _("its time"),
     "limited": _("its turn in a lane"),
@@ -43,22 +43,24 @@ class WaitsFilter(TypedFilter):
 
     title = _("what it waits for")
     parameter_name = "waits"
-    options = list(WAITS.items())
+    options = list(WAIT_LABELS.items())
 
     def clean(self, typed: str) -> str:
         """Ignore the case."""
-        return cleaned(typed).lower()
+        return clean_input(typed).lower()
 
-    def broken_rule(self, value: str) -> str:
+    def validation_error(self, value: str) -> str:
         """Accept only the keys of ``WAIT_LABELS``."""
-        return "" if value in WAITS else _("Choose one of: %(words)s.") % {"words": ", ".join(WAITS)}
+        return (
+            "" if value in WAIT_LABELS else _("Choose one of: %(words)s.") % {"words": ", ".join(WAIT_LABELS)}
+        )
 
     def condition(self, value: str) -> Q:
         """Select the jobs with this kind of wait."""
-        return waiting_for(value)
+        return wait_condition(value)
 
 
-def waiting_for(waits: str) -> Q:
+def wait_condition(waits: str) -> Q:
     """Return the condition for a kind of wait, which is a key of ``WAIT_LABELS``."""
     using = jobs_database()
     match waits:
@@ -69,8 +71,8 @@ def waiting_for(waits: str) -> Q:
         case "limited":
             return Q(state=WAITING, lane__isnull=False)
         case "after":
-            return latch_rows.AFTER_OTHERS
-    return Q(pk__in=latch_reads.held_by_failures(using=using).values("pk"))
+            return latch_rows.WAITS_FOR_OTHER_JOBS
+    return Q(pk__in=latch_reads.jobs_held_by_failures(using=using).values("pk"))
 
 
 class SequenceFilter(TypedFilter):
@@ -78,8 +80,8 @@ class SequenceFilter(TypedFilter):
 
     title = _("sequence")
     parameter_name = "sequence"
-    feature = JobSequence
-    longest = KEY_LENGTH
+    feature_model = JobSequence
+    max_length = KEY_LENGTH
 
     def clean(self, typed: str) -> str:
         """Leave the value unchanged, because sequence names are compared byte for byte."""
@@ -91,22 +93,24 @@ class LaneFilter(TypedFilter):
 
     title = _("lane")
     parameter_name = "lane"
-    feature = Limit
-    longest = LANE_LENGTH
+    feature_model = Limit
+    max_length = LANE_LENGTH
 
     def clean(self, typed: str) -> str:
         """Strip only whitespace, because a tenant's name may contain quotes."""
         return typed.strip()
 
     @cached_property
-    def known(self) -> Collection[str]:
+    def known_values(self) -> Collection[str]:
         """The names of the limits. Tenants are not suggested, because there may be millions."""
-        return set(limit_reads.rules(using=jobs_database()).values_list("pk", flat=True)[:MOST_SUGGESTIONS])
+        return set(
+            limit_reads.limit_rows(using=jobs_database()).values_list("pk", flat=True)[:MAX_SUGGESTIONS]
+        )
 
     def condition(self, value: str) -> Q:
         """Select the jobs in this lane, or in all lanes of this limit."""
-        return job_list.of_lane(value)
+        return job_list.lane_condition(value)
 
-    def hint(self, value: str, visible: QuerySet[Any]) -> str:
+    def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Check only the limit's spelling, because a similar tenant name would be another customer."""
-        return super().hint(core_limits.limit_of(value), visible)
+        return super().no_results_hint(core_limits.limit_of(value), visible)

@@ -11,25 +11,25 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
-from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import GIVEN_UP, READY, JobState, ReadyPhase
 from django_backwave.models import Job
 from django_backwave.monitoring.reads.ready_phases import phases_by_id
-from django_backwave.monitoring.reads.workflow import Id, Workflow
+from django_backwave.monitoring.reads.workflow import IntJobId, Workflow
 from django_backwave.store.latches import queries
 
 #: Up to this depth, each depth gets its own column. In deeper workflows, depths are merged.
-MOST_DEPTHS = 12
+MAX_DEPTH_COLUMNS = 12
 
 #: The maximum number of boxes in a column, besides the current job's box.
-MOST_BOXES = 8
+MAX_BOXES = 8
 
 #: The maximum number of job ids in a link to the list's search.
-MOST_IDS = 50
+MAX_SEARCH_IDS = 50
 
 #: The display order of states: failures first, then the jobs that others may be waiting for.
-_ORDER = (
+_STATE_ORDER = (
     JobState.DEAD_LETTERED,
     JobState.QUARANTINED,
     JobState.RUNNING,
@@ -45,7 +45,7 @@ class Node(NamedTuple):
 
     rank: int
     name: str
-    pk: Id
+    pk: IntJobId
     phase: ReadyPhase | None
 
 
@@ -67,104 +67,108 @@ class Column(NamedTuple):
     more: str
 
 
-class Picture:
+class WorkflowDiagram:
     """A job's workflow diagram, limited to ``visible`` jobs. It is empty for a job without relatives."""
 
     def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
-        self._here, self._site = job_id.int, site
+        self._current_id, self._site = job_id.int, site
         self._workflow = workflow = Workflow(job_id, using=visible.db)
         self.columns: list[Column] = []
         if not workflow.parents:
             return
         depths = workflow.depths()
-        self._nodes = _nodes(depths, visible, by_phase=by_phase)
+        self._nodes = _load_nodes(depths, visible, by_phase=by_phase)
         self.is_cut, self.has_gaps = workflow.is_cut, len(self._nodes) < len(depths)
-        self.if_failed = _if_failed(job_id, visible.db)
+        self.if_failed = _describe_if_failed(job_id, visible.db)
         by_depth = defaultdict(list)
         for node in self._nodes.values():
             by_depth[depths[node.pk]].append(node)
         before: set[str] = set()
-        for span in _spans(by_depth, here=depths[self._here]):
+        for span in _column_depth_ranges(by_depth, here=depths[self._current_id]):
             if nodes := [node for depth in span for node in by_depth[depth]]:
-                self.columns.append(self._column(span, nodes, before))
+                self.columns.append(self._build_column(span, nodes, before))
                 before = {node.name for node in nodes}
 
-    def _column(self, span: range, nodes: list[Node], before: set[str]) -> Column:
+    def _build_column(self, span: range, nodes: list[Node], before: set[str]) -> Column:
         by_name = defaultdict(list)
         for node in sorted(nodes):
             by_name[node.name].append(node)
-        here = self._nodes.get(self._here)
+        here = self._nodes.get(self._current_id)
         boxes = [
-            self._box(jobs, before if len(span) == 1 else None, is_here=here in jobs)
+            self._build_box(jobs, before if len(span) == 1 else None, is_here=here in jobs)
             for place, jobs in enumerate(by_name.values())
-            if place < MOST_BOXES or here in jobs
+            if place < MAX_BOXES or here in jobs
         ]
         depths = f"{span[0]:,}" if len(span) == 1 else f"{span[0]:,}\N{EN DASH}{span[-1]:,}"
         return Column(depths, boxes, display.and_more(len(by_name) - len(boxes)))
 
-    def _box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
+    def _build_box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
         by_state = defaultdict(list)
         for job in sorted(jobs, key=lambda job: (job.rank, job.phase or "")):
-            by_state[job.phase or _ORDER[job.rank]].append(job.pk)
-        parents = set[Id]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
+            by_state[job.phase or _STATE_ORDER[job.rank]].append(job.pk)
+        parents = set[IntJobId]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
         after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
         parents_are_implied = before is None or not after or after == before
         short_names = sorted({each.split(".")[-1] for each in after})
         return Box(
-            name=display.job_name(jobs[0].name),
-            counts=[self._count(jobs[0].name, state, ids) for state, ids in by_state.items()],
-            after="" if parents_are_implied else display.listed(short_names, most=3),
+            name=display.render_job_name(jobs[0].name),
+            counts=[self._count_link(jobs[0].name, state, ids) for state, ids in by_state.items()],
+            after="" if parents_are_implied else display.name_list(short_names, most=3),
             has_failed=not GIVEN_UP.isdisjoint(by_state),
             is_here=is_here,
         )
 
-    def _count(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> str:
+    def _count_link(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> str:
         url = (
-            address("job_change", UUID(int=ids[0]), site=self._site)
+            admin_url("job_change", UUID(int=ids[0]), site=self._site)
             if len(ids) == 1
-            else address("job_changelist", site=self._site, query=self._query(name, state, ids))
+            else admin_url("job_changelist", site=self._site, query=self._list_filters(name, state, ids))
         )
-        badge = display.phase_badge(state) if isinstance(state, ReadyPhase) else display.ended_as(state)
-        return linked(url, format_html("{} {}", f"{len(ids):,}", badge))
+        badge = (
+            display.phase_badge(state) if isinstance(state, ReadyPhase) else display.stored_state_badge(state)
+        )
+        return link_or_text(url, format_html("{} {}", f"{len(ids):,}", badge))
 
-    def _query(self, name: str, state: JobState | ReadyPhase, ids: list[Id]) -> dict[str, Any]:
+    def _list_filters(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> dict[str, Any]:
         """Return list filters for these jobs: their first ids, or a shared relative if there are many."""
         sides = {"parent": self._workflow.parents, "child": self._workflow.children}
-        for side, relatives in sides.items() if len(ids) > MOST_IDS else ():
+        for side, relatives in sides.items() if len(ids) > MAX_SEARCH_IDS else ():
             if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
                 value = state.value if isinstance(state, ReadyPhase) else state.label
                 return {side: UUID(int=min(shared)), "job": name, "state": value}
-        return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MOST_IDS])}
+        return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MAX_SEARCH_IDS])}
 
 
-def _nodes(ids: Iterable[Id], visible: Any, *, by_phase: bool) -> dict[Id, Node]:
-    jobs = visible.order_by().filter(state__in=_ORDER).values_list("pk", "name", "state")
-    found = [job for batch in batched(ids, queries.BATCH) for job in jobs.filter(pk__in=batch)]
+def _load_nodes(ids: Iterable[IntJobId], visible: Any, *, by_phase: bool) -> dict[IntJobId, Node]:
+    jobs = visible.order_by().filter(state__in=_STATE_ORDER).values_list("pk", "name", "state")
+    found = [job for batch in batched(ids, queries.BATCH_SIZE) for job in jobs.filter(pk__in=batch)]
     ready = [pk for pk, _name, state in found if state == READY] if by_phase else []
     phases: dict[UUID, ReadyPhase] = {}
-    for batch in batched(ready, queries.BATCH):
+    for batch in batched(ready, queries.BATCH_SIZE):
         phases |= phases_by_id(batch, using=visible.db)
-    return {pk.int: Node(_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found}
+    return {
+        pk.int: Node(_STATE_ORDER.index(state), name, pk.int, phases.get(pk)) for pk, name, state in found
+    }
 
 
-def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
+def _column_depth_ranges(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
     """Return each column's range of depths.
 
     In a deep workflow, only this job's depth, its neighbours and the three most urgent depths stay separate.
     """
     last = max(by_depth, default=here)
     apart: Iterable[int] = range(1, last + 1)
-    if last > MOST_DEPTHS:
+    if last > MAX_DEPTH_COLUMNS:
         ranked = sorted((min(nodes).rank, depth) for depth, nodes in by_depth.items())
-        worst = [depth for rank, depth in ranked[:3] if rank < _ORDER.index(JobState.CANCELLED)]
+        worst = [depth for rank, depth in ranked[:3] if rank < _STATE_ORDER.index(JobState.CANCELLED)]
         apart = {here - 1, here, here + 1, *worst}
     edges = {1, last + 1, *apart, *(depth + 1 for depth in apart)}
     return [range(*pair) for pair in pairwise(sorted(edges))]
 
 
-def _if_failed(job_id: UUID, using: str) -> str:
+def _describe_if_failed(job_id: UUID, using: str) -> str:
     """Describe what a parent's failure does to this job, or return "" if the job would just keep waiting."""
-    latches = queries.shut(using).filter(child_id=job_id).only("if_failed")
+    latches = queries.shut_latches(using).filter(child_id=job_id).only("if_failed")
     texts: dict[str | None, str] = {
         IfFailed.CANCEL: _("If a parent fails, this job is cancelled."),
         IfFailed.RUN_ANYWAY: _("This job runs even if a parent fails."),

@@ -8,20 +8,20 @@ from django.contrib import admin
 from django.contrib.admin.sites import all_sites
 from django.http import HttpRequest
 
-from django_backwave.admin.common.links import address
+from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Job
 
 
 @dataclass(frozen=True, slots=True)
-class Viewer:
+class OverviewViewer:
     """A user who may see all jobs on one admin site."""
 
     request: HttpRequest
     jobs: JobAdmin
 
     @classmethod
-    def of(cls, request: HttpRequest, *, site_name: str | None = None) -> Self | None:
+    def for_request(cls, request: HttpRequest, *, site_name: str | None = None) -> Self | None:
         """Return the viewer, or None unless the user may see every job: metrics can't be split by tenant."""
         name = site_name or getattr(request, "current_app", None)
         name = name or getattr(request.resolver_match, "namespace", None)
@@ -41,7 +41,7 @@ class Viewer:
         viewer = cls(request, open_pages[0])
         return viewer if viewer.url("job", "changelist") else None
 
-    def sees(self, what: str) -> bool:
+    def may_view(self, what: str) -> bool:
         """Whether the user has the permission ``view_<what>``, where ``what`` is a model or "payload"."""
         return what == "job" or self.request.user.has_perm(f"django_backwave.view_{what}")
 
@@ -50,7 +50,7 @@ class Viewer:
     ) -> str:
         """Return a page's URL, by default on this site, or "" if the user may not view the model."""
         return (
-            address(f"{model}_{page}", *keys, site=site or self.jobs.admin_site.name, query=query)
-            if self.sees(model)
+            admin_url(f"{model}_{page}", *keys, site=site or self.jobs.admin_site.name, query=query)
+            if self.may_view(model)
             else ""
         )

@@ -7,46 +7,46 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
-from django_backwave.admin.common.links import linked
+from django_backwave.admin.common.links import link_or_text
 
 #: The maximum number of rows in an expanded section. Each row costs queries.
-MOST_OPENED = 200
+MAX_EXPANDED_ROWS = 200
 
 
-def address_with(request: HttpRequest, name: str, *values: str) -> str:
+def url_with_parameter(request: HttpRequest, name: str, *values: str) -> str:
     """Return the current page's URL with one query parameter replaced."""
     query = request.GET.copy()
     query.setlist(name, list(values))
     return f"?{query.urlencode()}"
 
 
-class Part(NamedTuple):
+class ExpandableSection(NamedTuple):
     """A section of the overview that shows only ``collapsed_rows`` rows until the user expands it."""
 
     request: HttpRequest
     name: str
-    usual: int
+    collapsed_rows: int
 
     @property
-    def is_open(self) -> bool:
+    def is_expanded(self) -> bool:
         """Whether the user has expanded this section."""
         return self.name in self.request.GET.getlist("more")
 
     @property
-    def most(self) -> int:
+    def row_limit(self) -> int:
         """The number of rows to show."""
-        return MOST_OPENED if self.is_open else self.usual
+        return MAX_EXPANDED_ROWS if self.is_expanded else self.collapsed_rows
 
-    def rest(self, total: int) -> str:
+    def render_footer(self, total: int) -> str:
         """Return the line below the rows: the number of hidden rows, and a link to expand or collapse."""
-        if total <= self.usual:
+        if total <= self.collapsed_rows:
             return ""
-        more = display.and_more(total - self.most)
-        if not self.is_open:
-            return linked(self._toggled(), more)
-        fewer = linked(self._toggled(), _("Show fewer"))
+        more = display.and_more(total - self.row_limit)
+        if not self.is_expanded:
+            return link_or_text(self._toggle_url(), more)
+        fewer = link_or_text(self._toggle_url(), _("Show fewer"))
         return format_html("{} · {}", more, fewer) if more else fewer
 
-    def _toggled(self) -> str:
+    def _toggle_url(self) -> str:
         opened = set(self.request.GET.getlist("more")) ^ {self.name}
-        return f"{address_with(self.request, 'more', *sorted(opened))}#bw-{self.name}"
+        return f"{url_with_parameter(self.request, 'more', *sorted(opened))}#bw-{self.name}"

@@ -11,13 +11,13 @@ from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common.base import ReadOnlyAdmin
-from django_backwave.admin.lazy_imports import later
+from django_backwave.admin.lazy_imports import lazy_module
 from django_backwave.models import Overview
 
 if TYPE_CHECKING:
     from django_backwave.admin.overview import permissions
 else:
-    permissions = later("admin.overview.permissions")
+    permissions = lazy_module("admin.overview.permissions")
 
 # The admin sorts its menu by this name. The invisible leading space puts the overview first.
 Overview._meta.verbose_name_plural = format_lazy(" {}", _("Overview"))
@@ -34,7 +34,7 @@ class OverviewAdmin(ReadOnlyAdmin):
 
     def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Show the entry only to users who may see the overview."""
-        return permissions.Viewer.of(request, site_name=self.admin_site.name) is not None
+        return permissions.OverviewViewer.for_request(request, site_name=self.admin_site.name) is not None
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Redirect to the overview."""

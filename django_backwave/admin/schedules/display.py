@@ -13,19 +13,19 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.common import display
-from django_backwave.admin.common.links import address, linked
-from django_backwave.base.durations import NOTHING
-from django_backwave.base.timestamps import for_users
+from django_backwave.admin.common.links import admin_url, link_or_text
+from django_backwave.base.durations import NO_VALUE
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.celery import BEAT_JOB
 from django_backwave.core.states import SUCCEEDED, UNFINISHED, ReadyPhase
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab.rules import Every
-from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.crontab.rules import IntervalRule
+from django_backwave.features.schedules.decide import ScheduleRow
 from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.reads import Condition, LastJob, Status
 from django_backwave.models import Job
 
-_BADGES = {
+_CONDITION_BADGES = {
     Condition.RETIRED: (_("not in this code"), "quiet"),
     Condition.UNSEEN: (_("seen by no worker"), "warn"),
     Condition.PAUSED: (_("paused"), "warn"),
@@ -40,7 +40,7 @@ _BADGES = {
 
 
 @dataclass
-class Shown:
+class ScheduleDisplay:
     """A schedule, prepared for templates. ``declared`` is its definition in this process's code, if any.
 
     ``last_job`` is the status's ``working_job``, and ``last_phase`` is its phase if it is ready.
@@ -54,7 +54,7 @@ class Shown:
     site: str
 
     @property
-    def row(self) -> Row:
+    def row(self) -> ScheduleRow:
         """The schedule's database row."""
         return self.status.row
 
@@ -85,11 +85,11 @@ class Shown:
 
     def name(self) -> SafeString:
         """Render the schedule's name so that it can wrap in a narrow column."""
-        return display.breaking(self.row.name)
+        return display.wrappable_name(self.row.name)
 
     def badge(self) -> SafeString:
         """Render the schedule's condition as a badge, with the actor who paused it, if any."""
-        badge = display.badge(*_BADGES[self.status.condition])
+        badge = display.badge(*_CONDITION_BADGES[self.status.condition])
         # This is not a Condition, because scripts read those from backwave_status and would alert on a retry.
         if self.status.condition is Condition.ON_TIME and self.is_retrying:
             badge = display.badge(_("last job is retrying"), "warn")
@@ -106,45 +106,54 @@ class Shown:
     def rule(self) -> SafeString:
         """Render the effective rule, with its explanation and time zone."""
         rule = self.status.rule
-        code = format_html("<code>{}</code>", rule.when if rule else self.row.in_force)
+        code = format_html("<code>{}</code>", rule.when if rule else self.row.effective_rule)
         if rule is None:
             return code
-        return display.two_lines(code, rule.explain() + ("" if isinstance(rule, Every) else f", {rule.zone}"))
+        return display.two_lines(
+            code, rule.explain() + ("" if isinstance(rule, IntervalRule) else f", {rule.zone}")
+        )
 
     def upcoming(self) -> Any:
         """Render the next three occurrences, with UTC as the tooltip. Intervals use the current time zone."""
         upcoming = self.status.upcoming(3)
-        if isinstance(self.status.rule, Every):
+        if isinstance(self.status.rule, IntervalRule):
             with suppress(OverflowError):
                 upcoming = [each.astimezone(timezone.get_current_timezone()) for each in upcoming]
-        times = ((utc, day, local) for day, local, _offset, utc in map(time_cells, upcoming))
-        return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NOTHING
+        times = ((utc, day, local) for day, local, _offset, utc in map(occurrence_cells, upcoming))
+        return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NO_VALUE
 
     def last(self) -> Any:
         """Render the last job's state as a link, with its age and its failures."""
         job, at = self.last_job, self.status.last_at
         at = self.status.last_job.enqueued_at if self.status.last_job else at
-        ago = "" if at is None else display.relative(at, self.status.at)
+        ago = "" if at is None else display.relative_time(at, self.status.at)
         if job is None:
-            return ago or NOTHING
-        url = address("job_change", job.pk, site=self.site) if self.may_view_jobs else ""
+            return ago or NO_VALUE
+        url = admin_url("job_change", job.pk, site=self.site) if self.may_view_jobs else ""
         working = self.status.working_job
-        is_sender = working is not None and has_only_sent(working)
-        state = sent_badge() if is_sender else display.state_badge(job, self.last_phase)
-        cell = display.two_lines(linked(url, state), ago)
-        return display.two_lines(cell, display.failed_count(job)) if job.failures else cell
+        is_sender = working is not None and only_sent_celery_task(working)
+        state = task_sent_badge() if is_sender else display.state_badge(job, self.last_phase)
+        cell = display.two_lines(link_or_text(url, state), ago)
+        return display.two_lines(cell, display.format_failures_short(job)) if job.failures else cell
 
     def facts(self) -> list[tuple[Any, Any]]:
         """Return the (label, value) rows of the schedule's detail page."""
         row, schedule = self.row, self.definition
-        facts = [(_("Job"), self.job_name or NOTHING), (_("Source"), self.source()), (_("Time"), self.rule())]
-        if self.own_rule != row.in_force:
+        facts = [
+            (_("Job"), self.job_name or NO_VALUE),
+            (_("Source"), self.source()),
+            (_("Time"), self.rule()),
+        ]
+        if self.own_rule != row.effective_rule:
             label = _("Stored time") if row.is_stored else _("Code now says")
             facts.append((label, format_html("<code>{}</code>", self.own_rule)))
-        if self.status.other_times:
-            facts.append((_("Other workers say"), ", ".join(self.status.other_times)))
+        if self.status.conflicting_rules:
+            facts.append((_("Other workers say"), ", ".join(self.status.conflicting_rules)))
         facts += [
-            (_("Last time"), display.instant(self.status.last_at and for_users(self.status.last_at))),
+            (
+                _("Last time"),
+                display.timestamp(self.status.last_at and to_project_datetime(self.status.last_at)),
+            ),
             (_("Last job"), self.last()),
         ]
         if schedule is not None:
@@ -152,22 +161,22 @@ class Shown:
             facts += [
                 (_("Overlap"), _("the job's key decides") if schedule.task.key else overlap),
                 (_("Catch up"), schedule.catch_up),
-                (_("Occurrence parameter"), schedule.occurrence or NOTHING),
+                (_("Occurrence parameter"), schedule.occurrence or NO_VALUE),
             ]
         return facts
 
 
-def has_only_sent(job: Job | LastJob) -> bool:
+def only_sent_celery_task(job: Job | LastJob) -> bool:
     """Whether a job's success means only that it has sent a Celery task."""
     return job.name == BEAT_JOB and job.state == SUCCEEDED
 
 
-def sent_badge() -> SafeString:
+def task_sent_badge() -> SafeString:
     """Return the badge for a Celery task that was sent, but whose job is not known."""
     return display.badge(_("task sent"), "quiet")
 
 
-def time_cells(local: datetime) -> tuple[Any, str, str, str]:
+def occurrence_cells(local: datetime) -> tuple[Any, str, str, str]:
     """Return an occurrence's weekday, local time, offset and UTC."""
     here, utc = (f"{each:%Y-%m-%d %H:%M:%S}".removesuffix(":00") for each in (local, local.astimezone(UTC)))
     return WEEKDAYS_ABBR[local.weekday()], here, f"{local:%:z}", utc

@@ -16,16 +16,16 @@ from django.urls import path
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave import shards
-from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
-from django_backwave.admin.common.links import address, back_or
-from django_backwave.admin.lazy_imports import later
-from django_backwave.base.durations import NOTHING
+from django_backwave.admin.common.base import OPERATE_PERMISSION, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.links import admin_url, next_url_or
+from django_backwave.admin.lazy_imports import lazy_module
+from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
 from django_backwave.models import Schedule
-from django_backwave.store.database.transactions import committing
+from django_backwave.store.database.transactions import atomic_write
 
 if TYPE_CHECKING:
     from django_backwave import schedules
@@ -42,24 +42,24 @@ if TYPE_CHECKING:
     from django_backwave.monitoring.reads import ready_phases as phase_reads
     from django_backwave.store.reads import generations, lookups
 else:
-    crontab = later("features.schedules.crontab")
-    declarations = later("features.schedules.declared")
-    display = later("admin.common.display")
-    generations = later("store.reads.generations")
-    last_jobs = later("admin.schedules.last_jobs")
-    lookups = later("store.reads.lookups")
-    operations = later("admin.jobs.operations")
-    detail_page = later("admin.jobs.detail_page")
-    phase_reads = later("monitoring.reads.ready_phases")
-    schedule_display = later("admin.schedules.display")
-    schedule_forms = later("admin.schedules.forms")
-    schedule_reads = later("features.schedules.reads")
-    schedule_store = later("features.schedules.store.operate")
-    schedules = later("schedules")
-    scheduling = later("features.schedules.definition")
+    crontab = lazy_module("features.schedules.crontab")
+    declarations = lazy_module("features.schedules.declared")
+    display = lazy_module("admin.common.display")
+    generations = lazy_module("store.reads.generations")
+    last_jobs = lazy_module("admin.schedules.last_jobs")
+    lookups = lazy_module("store.reads.lookups")
+    operations = lazy_module("admin.jobs.operations")
+    detail_page = lazy_module("admin.jobs.detail_page")
+    phase_reads = lazy_module("monitoring.reads.ready_phases")
+    schedule_display = lazy_module("admin.schedules.display")
+    schedule_forms = lazy_module("admin.schedules.forms")
+    schedule_reads = lazy_module("features.schedules.reads")
+    schedule_store = lazy_module("features.schedules.store.operate")
+    schedules = lazy_module("schedules")
+    scheduling = lazy_module("features.schedules.definition")
 
 #: This permission lets a user run any job with any arguments, so no other permission implies it.
-STORE = "django_backwave.store_schedule"
+STORE_PERMISSION = "django_backwave.store_schedule"
 
 #: Each button's function, and its messages for "changed" and "nothing changed".
 _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
@@ -86,13 +86,13 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
 }
 
 
-def _beside_the_request(request: HttpRequest) -> AbstractContextManager[object]:
+def _jobs_transaction_if_needed(request: HttpRequest) -> AbstractContextManager[object]:
     """Open a transaction on the jobs' database for a POST under ATOMIC_REQUESTS.
 
     Without it, writes are refused when only another database has ATOMIC_REQUESTS.
     """
     in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
-    return committing(jobs_database()) if in_transaction and request.method == "POST" else nullcontext()
+    return atomic_write(jobs_database()) if in_transaction and request.method == "POST" else nullcontext()
 
 
 @admin.register(Schedule)
@@ -102,13 +102,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_urls(self) -> list[Any]:
         """Return the URL patterns. Each view lists the permissions it needs besides ``view_schedule``."""
         pages: dict[str, tuple[Callable[..., HttpResponse], list[str]]] = {
-            "changelist": (self._list, []),
-            "add": (self._edit, [STORE]),
-            "change": (self._show, []),
-            "edit": (self._edit, [STORE, VIEW_PAYLOAD]),
-            "delete": (self._delete, [STORE]),
-            "time": (self._change_time, [OPERATE]),
-            **{verb: (partial(self._press, verb=verb), [OPERATE]) for verb in _BUTTONS},
+            "changelist": (self._list_view, []),
+            "add": (self._edit_view, [STORE_PERMISSION]),
+            "change": (self._detail_view, []),
+            "edit": (self._edit_view, [STORE_PERMISSION, VIEW_PAYLOAD]),
+            "delete": (self._delete_view, [STORE_PERMISSION]),
+            "time": (self._change_time_view, [OPERATE_PERMISSION]),
+            **{verb: (partial(self._button_view, verb=verb), [OPERATE_PERMISSION]) for verb in _BUTTONS},
         }
         return [
             path(
@@ -121,7 +121,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Whether the user may store schedules."""
-        return self.has_view_permission(request) and request.user.has_perm(STORE)
+        return self.has_view_permission(request) and request.user.has_perm(STORE_PERMISSION)
 
     def _dispatch(
         self, request: HttpRequest, view: Callable[..., HttpResponse], needs: list[str], object_id: str = ""
@@ -129,68 +129,76 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and request.user.has_perms(needs)):
             raise PermissionDenied
         try:
-            with _beside_the_request(request):
-                return view(request, declarations.find(unquote(object_id))) if object_id else view(request)
+            with _jobs_transaction_if_needed(request):
+                return (
+                    view(request, declarations.find_schedule(unquote(object_id)))
+                    if object_id
+                    else view(request)
+                )
         except (InvalidJob, ScheduleNotFound) as error:
             # The text of a key function's error may quote the arguments.
             secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)
             text = _("Nothing was changed: %(error)s") % {"error": type(error).__name__}
             messages.error(request, text if secret else str(error))
-            return HttpResponseRedirect(self._url())
+            return HttpResponseRedirect(self._schedule_url())
 
-    def _list(self, request: HttpRequest) -> HttpResponse:
+    def _list_view(self, request: HttpRequest) -> HttpResponse:
         after, typed = (request.GET.get(name, "")[:NAME_LENGTH].replace("\0", "") for name in ("after", "q"))
-        survey = schedule_reads.Survey(declarations.declared_rules(), using=jobs_database())
+        survey = schedule_reads.StatusReader(declarations.declared_rules(), using=jobs_database())
         size = self.list_per_page
-        found = survey.page(after=after, search=cleaned(typed), size=size + 1)
+        found = survey.page(after=after, search=clean_input(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
-        shown = self._shown(request, found[:size])
+        shown = self._build_displays(request, found[:size])
         return self.render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
 
-    def _show(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
-        [shown], row = self._shown(request, [status]), status.row
-        arguments: Any = display.hidden(VIEW_PAYLOAD)
+    def _detail_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
+        [shown], row = self._build_displays(request, [status]), status.row
+        arguments: Any = display.hidden_placeholder(VIEW_PAYLOAD)
         if request.user.has_perm(VIEW_PAYLOAD):
             known = shown.definition
-            arguments = known and display.call(known.task.job_name, known.call.stored())
+            arguments = known and display.render_call(known.task.job_name, known.call.stored())
         return self.render(
             request,
             "schedule",
             row.name,
             schedule=shown,
             arguments=arguments,
-            reasons=detail_page.for_user(
-                schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)
+            reasons=detail_page.redact_reasons(
+                schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE_PERMISSION)
             ),
-            last_jobs=last_jobs.table(request, shown, self.admin_site),
-            times=list(map(schedule_display.time_cells, status.upcoming(5))),
-            doubts=crontab.doubts(status.rule) if status.rule else [],
+            last_jobs=last_jobs.last_jobs_table(request, shown, self.admin_site),
+            times=list(map(schedule_display.occurrence_cells, status.upcoming(5))),
+            doubts=crontab.rule_warnings(status.rule) if status.rule else [],
             actions=[
                 (
-                    display.instant(each.at),
-                    each.actor or NOTHING,
-                    detail_page.verb(each),
-                    detail_page.result(each),
+                    display.timestamp(each.at),
+                    each.actor or NO_VALUE,
+                    detail_page.action_label(each),
+                    detail_page.action_result_label(each),
                 )
                 for each in lookups.actions_on_schedule(row.id, using=jobs_database())
             ],
         )
 
-    def _change_time(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
+    def _change_time_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         title = _("Change the time of %(name)s") % {"name": status.row.name}
-        return self._form(request, schedule_forms.TimeForm(request.POST or None, status.row), title, status)
+        return self._preview_or_save(
+            request, schedule_forms.TimeOverrideForm(request.POST or None, status.row), title, status
+        )
 
-    def _edit(self, request: HttpRequest, status: schedule_reads.Status | None = None) -> HttpResponse:
+    def _edit_view(self, request: HttpRequest, status: schedule_reads.Status | None = None) -> HttpResponse:
         row = status.row if status else None
         if row and not row.is_stored:
             raise PermissionDenied
         title = _("Change %(name)s") % {"name": row.name} if row else _("Add a schedule")
-        return self._form(request, schedule_forms.StoredForm(request.POST or None, row), title, status)
+        return self._preview_or_save(
+            request, schedule_forms.StoredScheduleForm(request.POST or None, row), title, status
+        )
 
-    def _form(
+    def _preview_or_save(
         self,
         request: HttpRequest,
-        form: schedule_forms.TimeForm,
+        form: schedule_forms.TimeOverrideForm,
         title: Any,
         status: schedule_reads.Status | None,
     ) -> HttpResponse:
@@ -199,7 +207,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         The Save button submits the rule that was previewed, so a rule can't be saved without its preview.
         """
         times = (
-            list(map(schedule_display.time_cells, scheduling.next_times(form.rule, 5)))
+            list(map(schedule_display.occurrence_cells, scheduling.next_occurrences(form.rule, 5)))
             if form.is_valid()
             else []
         )
@@ -217,50 +225,55 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 messages.success(request, _("The schedule is saved."))
                 for warning in form.warnings():
                     messages.warning(request, warning)
-                return HttpResponseRedirect(self._url(schedule_id))
-        shown = self._shown(request, [status])[0] if status else None
+                return HttpResponseRedirect(self._schedule_url(schedule_id))
+        shown = self._build_displays(request, [status])[0] if status else None
         return self.render(
             request,
             "schedule_form",
             title,
             form=form,
             times=times,
-            doubts=crontab.doubts(form.rule) if times else [],
+            doubts=crontab.rule_warnings(form.rule) if times else [],
             schedule=shown,
             zones=crontab.zone_names(),
         )
 
-    def _delete(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
+    def _delete_view(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         row = status.row
         if request.method != "POST":
             title = _("Delete %(name)s?") % {"name": row.name}
             return self.render(request, "schedule_delete", title, row=row)
         schedule_store.remove(row.id, actor=operations.actor_of(request), using=jobs_database())
         messages.success(request, _("The schedule %(name)s is deleted.") % {"name": row.name})
-        return HttpResponseRedirect(self._url())
+        return HttpResponseRedirect(self._schedule_url())
 
-    def _press(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
+    def _button_view(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
         """Apply a button on POST, then redirect back. A GET (after a login, for example) only redirects."""
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
-            with shards.in_database(shards.known(jobs_database())):  # explicit, as in the other operations
+            with shards.in_database(
+                shards.alias_if_sharded(jobs_database())
+            ):  # explicit, as in the other operations
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
             if has_changed:
                 messages.success(request, changed % {"name": status.row.name})
             else:
                 messages.warning(request, unchanged % {"name": status.row.name})
-        return HttpResponseRedirect(back_or(request, self._url(status.row.id)))
+        return HttpResponseRedirect(next_url_or(request, self._schedule_url(status.row.id)))
 
-    def _shown(
+    def _build_displays(
         self, request: HttpRequest, statuses: list[schedule_reads.Status]
-    ) -> list[schedule_display.Shown]:
+    ) -> list[schedule_display.ScheduleDisplay]:
         using = jobs_database()
         job_ids = {each.row.id: each.working_job.pk for each in statuses if each.working_job}
-        jobs: Any = generations.states_of(job_ids.values(), using=using)
+        jobs: Any = generations.jobs_by_id(job_ids.values(), using=using)
         phases: Any = phase_reads.phases_of(jobs.values(), using=using)
-        code, may_view_jobs = declarations.declared(), request.user.has_perm("django_backwave.view_job")
+        code, may_view_jobs = (
+            declarations.declared_schedules(),
+            request.user.has_perm("django_backwave.view_job"),
+        )
         return [
-            schedule_display.Shown(
+            schedule_display.ScheduleDisplay(
                 status=each,
                 declared=code.get(each.row.id),
                 last_job=jobs.get(job_ids.get(each.row.id)),
@@ -271,6 +284,6 @@ class ScheduleAdmin(ReadOnlyAdmin):
             for each in statuses
         ]
 
-    def _url(self, *schedule_id: str) -> str:
+    def _schedule_url(self, *schedule_id: str) -> str:
         name = "schedule_change" if schedule_id else "schedule_changelist"
-        return address(name, *schedule_id, site=self.admin_site.name)
+        return admin_url(name, *schedule_id, site=self.admin_site.name)

@@ -14,16 +14,18 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import insert_new
 
 #: The turn expires after this long, in case its process has died or hangs.
-TURN = 300.0
+TURN_SECONDS = 300.0
 
 
-def take(*, using: str, rest: float) -> Alert | None:
+def take_turn(*, using: str, rest: float) -> Alert | None:
     """Take the turn and return the row; None if another process has it, or polled within ``rest`` seconds."""
     row, now = Alert.objects.using(using).filter(pk=1), clock.read(using)
     # Compare with ranges, so that a timestamp from a clock that was ahead can't block alerts indefinitely.
-    free = row.exclude(taken_at__range=(clock.after(now, -TURN), clock.after(now, TURN)))
+    free = row.exclude(
+        taken_at__range=(clock.add_seconds(now, -TURN_SECONDS), clock.add_seconds(now, TURN_SECONDS))
+    )
     if rest:
-        free = free.exclude(looked_at__range=(clock.after(now, -rest), clock.after(now, rest)))
+        free = free.exclude(looked_at__range=(clock.add_seconds(now, -rest), clock.add_seconds(now, rest)))
     is_won = free.update(taken_at=now) or (not row.exists() and insert_new([Alert(1, taken_at=now)], using))
     return row.get() if is_won else None
 
@@ -33,15 +35,17 @@ def findings_of(row: Alert) -> Findings:
     return {key: Finding(*each[: len(Finding._fields)]) for key, each in json.loads(row.findings).items()}
 
 
-def keep(row: Alert, findings: Findings, *, version: int, using: str) -> None:
+def save_findings(row: Alert, findings: Findings, *, version: int, using: str) -> None:
     """Store the findings, unless the turn has gone to another process."""
-    _held(row, using).update(findings=json.dumps(findings), version=version, looked_at=row.taken_at)
+    _row_while_turn_held(row, using).update(
+        findings=json.dumps(findings), version=version, looked_at=row.taken_at
+    )
 
 
-def release(row: Alert, *, using: str) -> None:
+def release_turn(row: Alert, *, using: str) -> None:
     """End the turn."""
-    _held(row, using).update(taken_at=None)
+    _row_while_turn_held(row, using).update(taken_at=None)
 
 
-def _held(row: Alert, using: str) -> QuerySet[Alert]:
+def _row_while_turn_held(row: Alert, using: str) -> QuerySet[Alert]:
     return Alert.objects.using(using).filter(pk=1, taken_at=row.taken_at)

@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from django_backwave import shards
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.receivers import Receiver, headers_of
+from django_backwave.amqp.receivers import Receiver, job_headers_for
 from django_backwave.client.builtin_jobs import new_job
 from django_backwave.client.context import JobContext, StopSwitch
 from django_backwave.client.hooks import Hook
@@ -16,29 +16,35 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
 from django_backwave.worker import clock
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.around_hooks import surrounded
+from django_backwave.worker.running.around_hooks import call_with_hooks
 from django_backwave.worker.running.write_guard import writing_only_to
 
 
-def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) -> None:
+def call_handler(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) -> None:
     """Call a handler, inside the transaction of its message."""
     name = receiver.task.job_name
 
     def within_hooks() -> None:
-        with stray_loops.same_loop(name):  # clear a stray loop before the hooks end: they may query
+        with stray_loops.restoring_running_loop(
+            name
+        ):  # clear a stray loop before the hooks end: they may query
             receiver.handle(message, id)
 
     using = receiver.database
-    with shards.in_database(shards.known(using)), writing_only_to(using, name), stray_loops.same_loop(name):
+    with (
+        shards.in_database(shards.alias_if_sharded(using)),
+        writing_only_to(using, name),
+        stray_loops.restoring_running_loop(name),
+    ):
         if around:
-            surrounded(around, _context(receiver, message, id), within_hooks)
+            call_with_hooks(around, _build_job_context(receiver, message, id), within_hooks)
         else:
             receiver.handle(message, id)
 
 
-def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
+def _build_job_context(receiver: Receiver, message: Message, id: str) -> JobContext:
     """Return the context of attempt 0: the job that the message would become has no row yet."""
-    job = new_job(receiver.task, message.stored(), headers=encode_json(headers_of(message)))
+    job = new_job(receiver.task, message.stored(), headers=encode_json(job_headers_for(message)))
     now = datetime.now(UTC)
     claimed = Claimed(
         job_id=receiver.received_id(id),
@@ -72,11 +78,11 @@ def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
         task=receiver.task,
         worker="consumer",
         switch=StopSwitch(lease_ends=math.inf, clock=clock.monotonic),
-        atomic=_refuse,
-        once=_refuse,
+        atomic=_raise_not_atomic,
+        once=_raise_not_atomic,
         using=receiver.database,
     )
 
 
-def _refuse(*_: str) -> NoReturn:
+def _raise_not_atomic(*_: str) -> NoReturn:
     raise NotAtomic("A message's handler is atomic as a whole: remove context.atomic() and context.once().")

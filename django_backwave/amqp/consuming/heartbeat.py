@@ -8,21 +8,21 @@ from typing import NamedTuple
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.amqp.current_link import logger
-from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock
 
 #: The time between two regular writes.
-WRITE_EVERY = 10.0
+WRITE_INTERVAL_SECONDS = 10.0
 
 #: How often the thread checks whether the consumed queues have changed. A change is written immediately.
-LOOK_EVERY = 0.2
+POLL_INTERVAL_SECONDS = 0.2
 
 #: The longest that deleting the row may delay the consumer's exit.
-AT_THE_END = 2.0
+STOP_TIMEOUT_SECONDS = 2.0
 
 
-class Doing(NamedTuple):
+class ConsumerStatus(NamedTuple):
     """The status in a consumer's row. ``busy_for`` is the seconds that a handler has run or been blocked."""
 
     queues: list[str]
@@ -30,27 +30,27 @@ class Doing(NamedTuple):
     unacked: int
 
 
-class Presence:
+class ConsumerHeartbeat:
     """Keeps the consumer's row in one database up to date, and deletes it when the consumer stops."""
 
-    def __init__(self, name: str, doing: Callable[[str], Doing], *, using: str) -> None:
-        self._name, self._doing, self._using = name, doing, using
+    def __init__(self, name: str, doing: Callable[[str], ConsumerStatus], *, using: str) -> None:
+        self._name, self._get_status, self._using = name, doing, using
         self._stopped, self._has_failed = threading.Event(), False
         self.thread = threading.Thread(target=self._run, name="backwave-presence", daemon=True)
 
     def stop(self) -> None:
         """Delete the row, if the database answers soon."""
         self._stopped.set()
-        self.thread.join(AT_THE_END)
+        self.thread.join(STOP_TIMEOUT_SECONDS)
 
     def _run(self) -> None:
         queues, written_at = list[str](), -math.inf
-        while not self._stopped.wait(LOOK_EVERY):
-            status = self._doing(self._using)
-            if status.queues != queues or clock.monotonic() - written_at >= WRITE_EVERY:
+        while not self._stopped.wait(POLL_INTERVAL_SECONDS):
+            status = self._get_status(self._using)
+            if status.queues != queues or clock.monotonic() - written_at >= WRITE_INTERVAL_SECONDS:
                 queues, written_at = status.queues, clock.monotonic()
-                self._write(heartbeat.announce_consumer, **status._asdict())
-        self._write(heartbeat.withdraw_consumer)
+                self._write(heartbeat.register_consumer, **status._asdict())
+        self._write(heartbeat.unregister_consumer)
 
     def _write(self, write: Callable[..., None], **values: object) -> None:
         try:
@@ -59,7 +59,7 @@ class Presence:
         except (DatabaseError, InterfaceError) as error:
             if not self._has_failed:
                 line = "action=consumer_unannounced database=%s error=%s: %s"
-                logger.warning(line, self._using, type(error).__name__, one_line(error))
+                logger.warning(line, self._using, type(error).__name__, one_line_message(error))
             self._has_failed = True
         finally:
             connections[self._using].close()  # a pool may have room for the applier's connection only

@@ -9,27 +9,27 @@ from typing import Any
 import pika
 from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker, StreamLostError
 
-from django_backwave.amqp.outgoing_validation import data_of
-from django_backwave.amqp.rabbit.connection import NOT_FOUND, words_of
+from django_backwave.amqp.outgoing_validation import body_bytes
+from django_backwave.amqp.rabbit.connection import NOT_FOUND, describe_pika_error
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused, MessageReturned
 from django_backwave.store.database.failpoint import failpoint
 
 #: The code with which RabbitMQ closes connections at its shutdown, or on an operator's command.
-_FORCED = 320
+_CONNECTION_FORCED = 320
 
 
 class BrokenOff(BrokerUnavailable):
     """The channel or the connection ended while a message was in flight. That message may be the cause."""
 
 
-class Sending:
+class PendingSend:
     """The messages of one call to ``send``, and the answers received for them so far."""
 
     def __init__(self, messages: Sequence[Outbound]) -> None:
         self.messages, self.answers = messages, dict[int, Exception | None]()
         self.done = threading.Event()
-        self.silence: Exception = BrokerUnavailable("no confirm came in time")
+        self.default_error: Exception = BrokerUnavailable("no confirm came in time")
 
     def answer(self, number: int, error: Exception | None) -> None:
         """Record the answer for one message."""
@@ -42,27 +42,27 @@ class Channel:
     """The channel of one exchange. Only the connection's thread uses it."""
 
     def __init__(self, connection: Any, heard: Callable[[], None]) -> None:
-        self._heard = heard
-        self._unwritten: list[tuple[Sending, int]] | None = []  # None once confirms are on
-        self._unconfirmed: dict[int, tuple[Sending, int]] = {}
+        self._notify_confirm = heard
+        self._unwritten: list[tuple[PendingSend, int]] | None = []  # None once confirms are on
+        self._unconfirmed: dict[int, tuple[PendingSend, int]] = {}
         self._returned: Counter[str] = Counter()  # several messages with the same id may be in flight
         self._tag = 0
-        self.pika = connection.channel(on_open_callback=self._opened)
-        self.pika.add_on_close_callback(self._closed)
+        self.pika = connection.channel(on_open_callback=self._on_open)
+        self.pika.add_on_close_callback(self._on_close)
 
     @property
     def is_busy(self) -> bool:
         """Whether any message waits for its answer."""
         return bool(self._unwritten or self._unconfirmed)
 
-    def write(self, sending: Sending, number: int) -> None:
+    def write(self, sending: PendingSend, number: int) -> None:
         """Write a message, now or when the channel is ready."""
         if self._unwritten is not None:
             self._unwritten.append((sending, number))
             return
         message = sending.messages[number]
         try:
-            data, properties = data_of(message), _properties(message)
+            data, properties = body_bytes(message), _pika_properties(message)
             self.pika.basic_publish(
                 message.exchange, message.routing_key, data, properties, message.mandatory
             )
@@ -73,29 +73,29 @@ class Channel:
         self._unconfirmed[self._tag] = sending, number
         failpoint("publish: written")
 
-    def _opened(self, channel: Any) -> None:
-        channel.add_on_return_callback(self._came_back)
-        channel.confirm_delivery(self._confirmed, self._ready)
+    def _on_open(self, channel: Any) -> None:
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._on_confirm, self._on_confirms_enabled)
 
-    def _ready(self, _: object) -> None:
+    def _on_confirms_enabled(self, _: object) -> None:
         unwritten, self._unwritten = self._unwritten or [], None
         for each in unwritten:
             self.write(*each)
 
-    def _came_back(self, _: object, __: object, properties: Any, ___: object) -> None:
+    def _on_return(self, _: object, __: object, properties: Any, ___: object) -> None:
         self._returned[properties.message_id] += 1  # the message's confirm follows
 
-    def _confirmed(self, frame: Any) -> None:
-        self._heard()
+    def _on_confirm(self, frame: Any) -> None:
+        self._notify_confirm()
         last = frame.method.delivery_tag
         tags = (
             list(takewhile(lambda tag: tag <= last, self._unconfirmed)) if frame.method.multiple else [last]
         )
         for tag in filter(self._unconfirmed.__contains__, tags):
             sending, number = self._unconfirmed.pop(tag)
-            sending.answer(number, self._error(sending.messages[number], frame.method))
+            sending.answer(number, self._error_for_confirm(sending.messages[number], frame.method))
 
-    def _error(self, message: Outbound, method: Any) -> Exception | None:
+    def _error_for_confirm(self, message: Outbound, method: Any) -> Exception | None:
         if message.id in self._returned:
             self._returned[message.id] -= 1
             if not self._returned[message.id]:
@@ -109,22 +109,22 @@ class Channel:
             return BrokerUnavailable("RabbitMQ did not take it; a broker queue may be full")
         return None
 
-    def _closed(self, _: object, reason: Exception) -> None:
-        kind = _verdict(reason)
+    def _on_close(self, _: object, reason: Exception) -> None:
+        kind = _error_class_for_close(reason)
         for sending, number in (*(self._unwritten or ()), *self._unconfirmed.values()):
-            sending.answer(number, kind(words_of(reason)))
+            sending.answer(number, kind(describe_pika_error(reason)))
         self._unwritten, self._unconfirmed = None, {}
 
 
-def _verdict(reason: Exception) -> type[Exception]:
+def _error_class_for_close(reason: Exception) -> type[Exception]:
     if isinstance(reason, ChannelClosedByBroker):  # a missing exchange affects all messages on the channel
         return MessageRefused if reason.reply_code == NOT_FOUND else BrokenOff
     if isinstance(reason, ConnectionClosedByBroker):
-        return BrokerUnavailable if reason.reply_code == _FORCED else BrokenOff
+        return BrokerUnavailable if reason.reply_code == _CONNECTION_FORCED else BrokenOff
     return BrokenOff if isinstance(reason, StreamLostError) else BrokerUnavailable
 
 
-def _properties(message: Outbound) -> pika.BasicProperties:
+def _pika_properties(message: Outbound) -> pika.BasicProperties:
     return pika.BasicProperties(
         message_id=message.id,
         delivery_mode=2,

@@ -15,25 +15,25 @@ from django_backwave.amqp.broker_settings import Broker
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 
-HEARTBEAT = 30
-CONNECT_WITHIN = 10.0
-CLOSE_WITHIN = 5.0
+HEARTBEAT_SECONDS = 30
+CONNECT_TIMEOUT_SECONDS = 10.0
+CLOSE_TIMEOUT_SECONDS = 5.0
 
 #: The first and the longest pause before reconnecting. The pause doubles with each lost connection.
-FIRST_PAUSE = 1.0
-LONGEST_PAUSE = 10.0
+FIRST_PAUSE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 10.0
 
 #: A connection that has lasted this long resets the pause.
-LASTING = 30.0
+STABLE_AFTER_SECONDS = 30.0
 
 #: The time between two calls of ``_on_tick``.
-TICK = 0.5
+TICK_SECONDS = 0.5
 
 #: AMQP's code for a missing exchange or broker queue.
 NOT_FOUND = 404
 
 
-def parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
+def connection_parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
     """Return pika's parameters. RabbitMQ shows the role in its list of connections."""
     context = ssl.create_default_context() if broker.tls is True else broker.tls
     return pika.ConnectionParameters(
@@ -42,23 +42,23 @@ def parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
         virtual_host=broker.vhost,
         credentials=pika.PlainCredentials(broker.user, broker.password),
         ssl_options=pika.SSLOptions(context, broker.host) if context else None,
-        heartbeat=HEARTBEAT,
-        stack_timeout=CONNECT_WITHIN,
+        heartbeat=HEARTBEAT_SECONDS,
+        stack_timeout=CONNECT_TIMEOUT_SECONDS,
         # With a lower limit, pika would drop the connection at a large message, and then get it again.
         max_inbound_message_body_size=pika.ConnectionParameters.MAX_INBOUND_MESSAGE_BODY_SIZE_LIMIT,
         client_properties={"connection_name": f"backwave {role} {socket.gethostname()}:{os.getpid()}"},
     )
 
 
-def words_of(error: BaseException) -> str:
+def describe_pika_error(error: BaseException) -> str:
     """Return the reason in one of pika's errors, which it may have wrapped several times."""
     if hasattr(error, "reply_text"):
         return f"{error.args[0]} {error.reply_text}"
     for inner in (error.__cause__, getattr(error, "exception", None), *getattr(error, "exceptions", ())[-1:]):
         if inner is not None:
-            return words_of(inner)
+            return describe_pika_error(inner)
     if error.args and isinstance(error.args[0], BaseException):
-        return words_of(error.args[0])
+        return describe_pika_error(error.args[0])
     return str(error) or type(error).__name__
 
 
@@ -66,7 +66,7 @@ class Connection:
     """Reconnects after each loss. Its thread calls the ``_on_...`` methods, which subclasses implement."""
 
     def __init__(self, broker: Broker, role: str) -> None:
-        self._broker, self._parameters = broker, parameters(broker, role)
+        self._broker, self._parameters = broker, connection_parameters(broker, role)
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._loop: IOLoop | None = None
@@ -84,7 +84,7 @@ class Connection:
         self._stopped.set()
         self.call(self._close)
         if self.thread.is_alive():
-            self.thread.join(CLOSE_WITHIN)
+            self.thread.join(CLOSE_TIMEOUT_SECONDS)
 
     def call(self, function: Callable[[], object]) -> None:
         """Run a function in the connection's thread, unless the connection is lost first."""
@@ -92,30 +92,30 @@ class Connection:
             if self._loop is not None:
                 self._loop.add_callback_threadsafe(function)  # type: ignore[arg-type] # it ignores the value
 
-    def _opened(self) -> None:
+    def _on_open(self) -> None:
         raise NotImplementedError
 
-    def _tick(self) -> None:
+    def _on_tick(self) -> None:
         pass
 
-    def _lost(self, error: BrokerUnavailable) -> None:
+    def _on_connection_lost(self, error: BrokerUnavailable) -> None:
         raise NotImplementedError
 
-    def _drop(self, error: Exception) -> None:
+    def _abort_connection(self, error: Exception) -> None:
         """End the connection immediately. pika's public ``close`` waits for a reply, which may never come."""
         self._pika._terminate_stream(error)
 
     def _run(self) -> None:
-        pause = FIRST_PAUSE
+        pause = FIRST_PAUSE_SECONDS
         while not self._stopped.is_set():
             began = clock.monotonic()
-            reason = self._serve()
-            self._lost(BrokerUnavailable(f"{self._broker}: {words_of(reason)}"))
-            pause = FIRST_PAUSE if clock.monotonic() - began > LASTING else pause
-            self._stopped.wait(pause * (1 - clock.chance() / 4))
-            pause = min(2 * pause, LONGEST_PAUSE)
+            reason = self._run_one_connection()
+            self._on_connection_lost(BrokerUnavailable(f"{self._broker}: {describe_pika_error(reason)}"))
+            pause = FIRST_PAUSE_SECONDS if clock.monotonic() - began > STABLE_AFTER_SECONDS else pause
+            self._stopped.wait(pause * (1 - clock.random_fraction() / 4))
+            pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
-    def _serve(self) -> BaseException:
+    def _run_one_connection(self) -> BaseException:
         """Run one connection to its end, and return the reason."""
         loop, reasons = IOLoop(), list[BaseException]()
 
@@ -125,17 +125,17 @@ class Connection:
 
         try:
             self._pika = pika.SelectConnection(
-                self._parameters, lambda _: self._opened(), closed, closed, loop
+                self._parameters, lambda _: self._on_open(), closed, closed, loop
             )
             with self._lock:
                 self._loop = loop
-            loop.call_later(TICK, self._ticking)
+            loop.call_later(TICK_SECONDS, self._tick_and_reschedule)
             loop.start()
         except Exception as error:  # whatever the error, the next connection starts from scratch
             reasons.insert(0, error)
             with suppress(Exception):
-                self._drop(error)
-                loop.call_later(TICK, loop.stop)
+                self._abort_connection(error)
+                loop.call_later(TICK_SECONDS, loop.stop)
                 loop.start()  # running the loop closes the socket
         finally:
             with self._lock:
@@ -143,12 +143,12 @@ class Connection:
             loop.close()
         return reasons[0]
 
-    def _ticking(self) -> None:
-        self._pika.ioloop.call_later(TICK, self._ticking)
+    def _tick_and_reschedule(self) -> None:
+        self._pika.ioloop.call_later(TICK_SECONDS, self._tick_and_reschedule)
         if self._stopped.is_set():
             self._close()
         elif self._pika.is_open:
-            self._tick()
+            self._on_tick()
 
     def _close(self) -> None:
         if not (self._pika.is_closing or self._pika.is_closed):

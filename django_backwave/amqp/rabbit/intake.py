@@ -8,15 +8,15 @@ from typing import Any, NamedTuple
 
 from django_backwave.amqp.broker_settings import Broker
 from django_backwave.amqp.current_link import logger
-from django_backwave.amqp.incoming import Message, as_instant, as_json
-from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, words_of
-from django_backwave.amqp.rabbit.queue_inspection import DECLARED_WITH
+from django_backwave.amqp.incoming import Message, as_json, parse_amqp_timestamp
+from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, describe_pika_error
+from django_backwave.amqp.rabbit.queue_inspection import QUEUE_ARGUMENTS
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.logs import warn_once
 from django_backwave.store.database import clock
 
 #: The wait before a broker queue whose channel was closed is subscribed to again.
-AGAIN_AFTER = 5.0
+RESUBSCRIBE_AFTER_SECONDS = 5.0
 
 
 class Delivery(NamedTuple):
@@ -33,17 +33,19 @@ class Subscription:
     def __init__(
         self, queue: str, connection: Any, prefetch: int, news: threading.Condition, *, declare: bool
     ) -> None:
-        self.queue, self._prefetch, self._news, self._declare = queue, prefetch, news, declare
+        self.queue, self._prefetch, self._arrival_condition, self._declare = queue, prefetch, news, declare
         self.was_missing = False
         self.arrived: deque[Delivery] = deque()
-        self.left: list[str] = []
+        self.left_unacked: list[str] = []
         self.closed_at: float | None = None
         self._consumer: str | None = None
         self._wanted = True
-        self._channel = connection.channel(on_open_callback=self._opened)
-        self._channel.add_on_close_callback(self._closed)
+        self._channel = connection.channel(on_open_callback=self._on_open)
+        self._channel.add_on_close_callback(self._on_close)
         # pika would reject a message whose headers it can't read, and RabbitMQ would drop that.
-        self._channel.basic_reject = lambda *_, **__: self.leave("one whose headers are nested too deeply")
+        self._channel.basic_reject = lambda *_, **__: self.leave_unacked(
+            "one whose headers are nested too deeply"
+        )
 
     @property
     def is_consuming(self) -> bool:
@@ -56,9 +58,9 @@ class Subscription:
             for tag in tags:
                 self._channel.basic_ack(tag)
 
-    def leave(self, what: str) -> None:
+    def leave_unacked(self, what: str) -> None:
         """Record that a message stays unacked."""
-        self.left.append(what)
+        self.left_unacked.append(what)
         logger.error("action=message_left queue=%s: it stays unacked: %s", self.queue, what)
 
     def cancel(self) -> None:
@@ -68,25 +70,29 @@ class Subscription:
             # With a callback, pika still delivers the messages that are already on their way.
             self._channel.basic_cancel(self._consumer, lambda _: None)
 
-    def _opened(self, channel: Any) -> None:
-        channel.add_on_cancel_callback(self._consume)  # resubscribe, as when a queue's leader has moved
+    def _on_open(self, channel: Any) -> None:
+        channel.add_on_cancel_callback(
+            self._start_consuming
+        )  # resubscribe, as when a queue's leader has moved
         if self._declare:
-            channel.queue_declare(self.queue, durable=True, arguments=DECLARED_WITH, callback=self._declared)
-        channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
+            channel.queue_declare(
+                self.queue, durable=True, arguments=QUEUE_ARGUMENTS, callback=self._on_queue_declared
+            )
+        channel.basic_qos(prefetch_count=self._prefetch, callback=self._start_consuming)
 
-    def _declared(self, _: object) -> None:
+    def _on_queue_declared(self, _: object) -> None:
         line = "action=queue_declared queue=%s: it was gone, with its messages and bindings. Bind it again"
         logger.warning(line, self.queue)
 
-    def _consume(self, _: object) -> None:
+    def _start_consuming(self, _: object) -> None:
         if self._wanted:
             self._consumer = self._channel.basic_consume(
                 self.queue,
-                self._delivered,
+                self._on_message,
                 callback=lambda _: logger.info("action=consuming queue=%s", self.queue),
             )
 
-    def _delivered(self, _: object, method: Any, properties: Any, body: bytes) -> None:
+    def _on_message(self, _: object, method: Any, properties: Any, body: bytes) -> None:
         message = Message(
             id=as_json(properties.message_id or ""),
             raw=body,
@@ -98,7 +104,7 @@ class Subscription:
             correlation_id=as_json(properties.correlation_id or ""),
             reply_to=as_json(properties.reply_to or ""),
             app_id=as_json(properties.app_id or ""),
-            timestamp=as_instant(properties.timestamp),
+            timestamp=parse_amqp_timestamp(properties.timestamp),
             headers=as_json(properties.headers or {}),
         )
         if message.reply_to and message.correlation_id != (properties.correlation_id or ""):
@@ -106,17 +112,17 @@ class Subscription:
                 "action=binary_correlation_id queue=%s: a reply can't repeat it; let the requester send text"
             )
             warn_once(logger, line, self.queue)
-        with self._news:
+        with self._arrival_condition:
             self.arrived.append(Delivery(message, method.redelivered, method.delivery_tag))
-            self._news.notify()
+            self._arrival_condition.notify()
 
-    def _closed(self, _: object, reason: Exception) -> None:
-        with self._news:
+    def _on_close(self, _: object, reason: Exception) -> None:
+        with self._arrival_condition:
             self.arrived.clear()  # RabbitMQ delivers them again
             self.was_missing = getattr(reason, "reply_code", None) == NOT_FOUND
             self.closed_at = clock.monotonic()
         if self._wanted and self._channel.connection.is_open:
-            logger.error("action=consume_failed queue=%s error=%s", self.queue, words_of(reason))
+            logger.error("action=consume_failed queue=%s error=%s", self.queue, describe_pika_error(reason))
 
 
 class Intake(Connection):
@@ -124,20 +130,20 @@ class Intake(Connection):
 
     def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int, declare: bool) -> None:
         super().__init__(broker, "intake")
-        self._turns, self._prefetch, self._declare = deque(queues), prefetch, declare
-        self._news = threading.Condition()
+        self._queue_rotation, self._prefetch, self._declare = deque(queues), prefetch, declare
+        self._arrival_condition = threading.Condition()
         self._subscriptions: dict[str, Subscription] = {}
         self._cancelled = False
 
     def take(self, most: Mapping[str, int], *, wait: float) -> tuple[Subscription, list[Delivery]] | None:
         """Return the waiting messages of the next broker queue. ``most`` has each queue's batch size."""
-        with self._news:
-            found = self._news.wait_for(self._next, wait)
+        with self._arrival_condition:
+            found = self._arrival_condition.wait_for(self._next_with_messages, wait)
             if found is None:
                 return None
             return found, [found.arrived.popleft() for _ in range(min(most[found.queue], len(found.arrived)))]
 
-    def acking(self, subscription: Subscription) -> Callable[[Sequence[Delivery]], None]:
+    def make_ack_function(self, subscription: Subscription) -> Callable[[Sequence[Delivery]], None]:
         """Return a function that acks. It does nothing once the subscription's channel is closed."""
         return lambda deliveries: self.call(partial(subscription.ack, [each.tag for each in deliveries]))
 
@@ -149,32 +155,36 @@ class Intake(Connection):
 
     def subscriptions(self) -> list[Subscription]:
         """Return the latest subscription of each broker queue."""
-        with self._news:
+        with self._arrival_condition:
             return list(self._subscriptions.values())
 
-    def _next(self) -> Subscription | None:
-        for _ in range(len(self._turns)):
-            self._turns.rotate(-1)
-            found = self._subscriptions.get(self._turns[-1])
+    def _next_with_messages(self) -> Subscription | None:
+        for _ in range(len(self._queue_rotation)):
+            self._queue_rotation.rotate(-1)
+            found = self._subscriptions.get(self._queue_rotation[-1])
             if found is not None and found.arrived:
                 return found
         return None
 
-    def _opened(self) -> None:
-        self._tick()
+    def _on_open(self) -> None:
+        self._on_tick()
 
-    def _tick(self) -> None:
-        with self._news:
-            for queue in () if self._cancelled else self._turns:
+    def _on_tick(self) -> None:
+        with self._arrival_condition:
+            for queue in () if self._cancelled else self._queue_rotation:
                 old = self._subscriptions.get(queue)
-                if old is None or (old.closed_at and clock.monotonic() - old.closed_at > AGAIN_AFTER):
+                if old is None or (
+                    old.closed_at and clock.monotonic() - old.closed_at > RESUBSCRIBE_AFTER_SECONDS
+                ):
                     # Declare only a missing queue: an existing one with other arguments would refuse that.
                     declare = self._declare and old is not None and old.was_missing
-                    new = Subscription(queue, self._pika, self._prefetch, self._news, declare=declare)
+                    new = Subscription(
+                        queue, self._pika, self._prefetch, self._arrival_condition, declare=declare
+                    )
                     self._subscriptions[queue] = new
 
-    def _lost(self, error: BrokerUnavailable) -> None:
-        with self._news:
+    def _on_connection_lost(self, error: BrokerUnavailable) -> None:
+        with self._arrival_condition:
             self._subscriptions = {}
         if not self._stopped.is_set():
             logger.warning("action=broker_away error=%s: the consumer connects again", error)

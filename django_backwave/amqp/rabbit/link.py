@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 
 from django_backwave.amqp.broker_settings import Broker
-from django_backwave.amqp.current_link import Answers, Link, logger
+from django_backwave.amqp.current_link import Link, SendResults, logger
 from django_backwave.amqp.rabbit.channel import BrokenOff
 from django_backwave.amqp.rabbit.sender import Sender
 from django_backwave.core.bridge import Outbound
@@ -16,7 +16,7 @@ from django_backwave.exceptions import BrokerUnavailable, MessageRefused
 from django_backwave.store.database import clock
 
 #: The most ids of poison messages that are remembered, so that their retries are sent alone.
-MOST_GUILTY = 10_000
+MAX_POISON_IDS = 10_000
 
 
 class RabbitLink(Link):
@@ -26,9 +26,9 @@ class RabbitLink(Link):
         super().__init__(changed)
         self.away_since = clock.monotonic()
         self._broker = broker
-        self.sender = Sender(broker, "link", self._trouble_changed)
+        self.sender = Sender(broker, "link", self._on_availability_change)
         self._lock = threading.Lock()
-        self._guilty: dict[str, None] = {}  # the oldest first
+        self._poison_ids: dict[str, None] = {}  # the oldest first
 
     def open(self, *, wait: float = 0.0) -> None:
         """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
@@ -38,25 +38,25 @@ class RabbitLink(Link):
         """End the connection."""
         self.sender.stop()
 
-    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> Answers:
+    def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> SendResults:
         """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
         self.sender.start()  # not started yet if an operator has moved the job to another queue
         until = clock.monotonic() + within
-        together = {number: each for number, each in enumerate(messages) if each.id not in self._guilty}
+        together = {number: each for number, each in enumerate(messages) if each.id not in self._poison_ids}
         first = self.sender.send(list(together.values()), until=until, waits=waits)
         answers = {
             n: each for n, each in zip(together, first, strict=True) if not isinstance(each, BrokenOff)
         }
         if suspects := {number: each for number, each in enumerate(messages) if number not in answers}:
-            answers |= self._one_by_one(suspects, until, waits)
+            answers |= self._send_one_by_one(suspects, until, waits)
         return [answers[number] for number in range(len(messages))]
 
-    def _one_by_one(
+    def _send_one_by_one(
         self, suspects: dict[int, Outbound], until: float, waits: Callable[[], None]
     ) -> dict[int, Exception | None]:
         late = BrokerUnavailable("it was broken off, and no time was left to send it alone")
         answers: dict[int, Exception | None] = dict.fromkeys(suspects, late)
-        alone = self._another(until)
+        alone = self._open_separate_sender(until)
         try:
             for number, message in suspects.items():
                 waits()
@@ -65,28 +65,30 @@ class RabbitLink(Link):
                 [answer] = alone.send([message], until=until, waits=waits)
                 if isinstance(answer, BrokenOff):
                     alone.stop()
-                    alone = self._another(until)  # if this can't connect either, the cause was an outage
-                    answer = alone.trouble or self._refused(message, answer)
+                    alone = self._open_separate_sender(
+                        until
+                    )  # if this can't connect either, the cause was an outage
+                    answer = alone.outage_error or self._mark_as_poison(message, answer)
                 answers[number] = answer
         finally:
             alone.stop()
         return answers
 
-    def _another(self, until: float) -> Sender:
+    def _open_separate_sender(self, until: float) -> Sender:
         sender = Sender(self._broker, "alone")
         sender.open(wait=until - clock.monotonic())
         return sender
 
-    def _refused(self, message: Outbound, cause: Exception) -> MessageRefused:
+    def _mark_as_poison(self, message: Outbound, cause: Exception) -> MessageRefused:
         with self._lock:
-            self._guilty[message.id] = None
-            if len(self._guilty) > MOST_GUILTY:
-                del self._guilty[next(iter(self._guilty))]
+            self._poison_ids[message.id] = None
+            if len(self._poison_ids) > MAX_POISON_IDS:
+                del self._poison_ids[next(iter(self._poison_ids))]
         return MessageRefused(f"RabbitMQ breaks off when it gets this message, also by itself: {cause}")
 
-    def _trouble_changed(self, trouble: Exception | None) -> None:
+    def _on_availability_change(self, trouble: Exception | None) -> None:
         if trouble is not None:
-            self._is_away(trouble)
+            self._mark_unavailable(trouble)
             return
         self.away_since = None
         logger.info("action=link_open broker=%s", self._broker)

@@ -8,24 +8,24 @@ from typing import Any, NamedTuple
 from pika.exceptions import ChannelClosedByBroker
 
 from django_backwave.amqp.broker_settings import Broker
-from django_backwave.amqp.rabbit.connection import CONNECT_WITHIN, NOT_FOUND, Connection
+from django_backwave.amqp.rabbit.connection import CONNECT_TIMEOUT_SECONDS, NOT_FOUND, Connection
 from django_backwave.exceptions import BrokerUnavailable
 
 #: The limit is raised because RabbitMQ 4 drops a message after 20 deliveries, and each killed consumer uses
 #: one up.
-DECLARED_WITH = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
+QUEUE_ARGUMENTS = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
 #: What is wrong with a broker queue that is a stream, and what to do.
-STREAM_LOSES = (
+STREAM_PROBLEM = (
     "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash"
 )
 STREAM_REMEDY = "Bind a quorum queue to the same exchange, and consume that"
 
 #: Older versions may accept ``x-stream-offset`` for any broker queue.
-_TELLS_STREAMS = (3, 10)
+_MIN_VERSION_TO_DETECT_STREAMS = (3, 10)
 
 
-class Depth(NamedTuple):
+class QueueDepth(NamedTuple):
     """The number of messages that wait in a broker queue, and the number of its consumers."""
 
     messages: int
@@ -33,62 +33,68 @@ class Depth(NamedTuple):
     is_stream: bool = False
 
 
-def survey(broker: Broker, queues: Iterable[str], *, declare: bool = False) -> dict[str, Depth | None]:
+def inspect_queues(
+    broker: Broker, queues: Iterable[str], *, declare: bool = False
+) -> dict[str, QueueDepth | None]:
     """Return each broker queue's depth, or None if it is missing. Raises BrokerUnavailable."""
-    inspector = _Survey(broker, queues, declare=declare)
+    inspector = _QueueInspector(broker, queues, declare=declare)
     inspector.start()
     try:
-        return inspector.answer.result(3 * CONNECT_WITHIN)
+        return inspector.answer.result(3 * CONNECT_TIMEOUT_SECONDS)
     except TimeoutError:
-        raise BrokerUnavailable(f"{broker}: no answer within {3 * CONNECT_WITHIN:g} seconds") from None
+        raise BrokerUnavailable(
+            f"{broker}: no answer within {3 * CONNECT_TIMEOUT_SECONDS:g} seconds"
+        ) from None
     finally:
         inspector.stop()
 
 
-class _Survey(Connection):
+class _QueueInspector(Connection):
     """Inspects broker queues one by one. Each gets a new channel, because a missing queue closes it."""
 
     def __init__(self, broker: Broker, queues: Iterable[str], *, declare: bool) -> None:
         super().__init__(broker, "survey")
         self._left, self._declare = iter(queues), declare
-        self._found: dict[str, Depth | None] = {}
-        self.answer: Future[dict[str, Depth | None]] = Future()
+        self._found: dict[str, QueueDepth | None] = {}
+        self.answer: Future[dict[str, QueueDepth | None]] = Future()
 
-    def _opened(self) -> None:
-        self._next()
+    def _on_open(self) -> None:
+        self._inspect_next_queue()
 
-    def _next(self) -> None:
+    def _inspect_next_queue(self) -> None:
         if (queue := next(self._left, None)) is None:
             self.answer.set_result(self._found)
         else:
-            self._ask(queue, passive=True)
+            self._inspect_queue(queue, passive=True)
 
-    def _ask(self, queue: str, *, passive: bool) -> None:
+    def _inspect_queue(self, queue: str, *, passive: bool) -> None:
         def on_open(channel: Any) -> None:
-            channel.queue_declare(queue, passive, durable=True, arguments=DECLARED_WITH, callback=on_declared)
+            channel.queue_declare(
+                queue, passive, durable=True, arguments=QUEUE_ARGUMENTS, callback=on_declared
+            )
 
         def on_declared(frame: Any) -> None:
-            depth = self._found[queue] = Depth(frame.method.message_count, frame.method.consumer_count)
+            depth = self._found[queue] = QueueDepth(frame.method.message_count, frame.method.consumer_count)
             version = re.findall(r"\d+", str(self._pika.server_properties.get("version")))[:2]
-            if passive and tuple(map(int, version)) >= _TELLS_STREAMS:
-                self._ask_if_stream(queue, depth)
+            if passive and tuple(map(int, version)) >= _MIN_VERSION_TO_DETECT_STREAMS:
+                self._detect_stream(queue, depth)
             else:
-                self._next()
+                self._inspect_next_queue()
 
         def on_close(_: object, reason: Exception) -> None:
             if not isinstance(reason, ChannelClosedByBroker):
                 return
             if reason.reply_code != NOT_FOUND:
-                self._drop(reason)
+                self._abort_connection(reason)
             elif passive and self._declare:
-                self._ask(queue, passive=False)
+                self._inspect_queue(queue, passive=False)
             else:
                 self._found[queue] = None
-                self._next()
+                self._inspect_next_queue()
 
         self._pika.channel(on_open_callback=on_open).add_on_close_callback(on_close)
 
-    def _ask_if_stream(self, queue: str, depth: Depth) -> None:
+    def _detect_stream(self, queue: str, depth: QueueDepth) -> None:
         """AMQP doesn't report a broker queue's type, but only a stream accepts a consumer with an offset.
 
         For any other type, RabbitMQ logs a harmless error about ``x-stream-offset``.
@@ -101,17 +107,17 @@ class _Survey(Connection):
 
         def on_accepted(_: object) -> None:
             self._found[queue] = depth._replace(is_stream=True)
-            self._next()
+            self._inspect_next_queue()
 
         def on_close(_: object, reason: Exception) -> None:
             if isinstance(reason, ChannelClosedByBroker) and self._found[queue] is depth:
-                self._next()
+                self._inspect_next_queue()
 
         channel: Any = self._pika.channel(
             on_open_callback=lambda _: channel.basic_qos(0, 1, callback=consume)
         )
         channel.add_on_close_callback(on_close)
 
-    def _lost(self, error: BrokerUnavailable) -> None:
+    def _on_connection_lost(self, error: BrokerUnavailable) -> None:
         if not self.answer.done():
             self.answer.set_exception(error)

@@ -8,24 +8,29 @@ from uuid import UUID
 from django.db import OperationalError, connections, transaction
 from django.db.models import Q
 
-from django_backwave.core.bridge import INBOX, tried_id
+from django_backwave.core.bridge import INBOX, tried_marker_id
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Job, Key, Received
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
+from django_backwave.store.database.errors import (
+    is_lock_timeout,
+    is_outage,
+    may_have_been_applied,
+    one_line_message,
+)
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, lock_wait, writing
+from django_backwave.store.database.locking import has_row_locks, limit_lock_wait, write_transaction
 from django_backwave.store.database.upsert import insert_new
-from django_backwave.store.enqueue.enqueue import add_one
+from django_backwave.store.enqueue.enqueue import insert_one_without_time
 from django_backwave.store.enqueue.unique import key_locks, keys
-from django_backwave.store.maintenance.retention import LOCK_WAIT, LONGEST_KEEP
-from django_backwave.store.settle.atomic import DatabaseBusy, handlers_transaction, kept_open
+from django_backwave.store.maintenance.retention import LOCK_WAIT_SECONDS, MAX_KEEP_SECONDS
+from django_backwave.store.settle.atomic import DatabaseBusy, handler_transaction, require_transaction_intact
 
 #: The rows that one prune deletes.
-SLICE = 10_000
+PRUNE_BATCH_SIZE = 10_000
 
 
 def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
@@ -35,36 +40,36 @@ def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
     """
     at = clock.read(using)
     # Sorted, or two transactions with the same ids could deadlock.
-    ids = sorted(messages, key=lambda id: key_locks.rank(id, using))
+    ids = sorted(messages, key=lambda id: key_locks.lock_order(id, using))
     rows = [Received(id=id, received_at=at, digest=messages[id]) for id in ids]
     return insert_new(rows, using)
 
 
 @contextmanager
-def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]]:
+def receiving_transaction(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]]:
     """Open the transaction for the messages' effects, and yield the ids of those that are not duplicates.
 
     Raises DatabaseBusy if the block could not begin, and NotAtomic if it has broken the transaction.
     """
-    with handlers_transaction(using):
-        with _busy_in_outage():
-            with_job = _handed_over(messages, using)
+    with handler_transaction(using):
+        with _outage_as_database_busy():
+            with_job = _handed_over_ids(messages, using)
             new = remember({id: digest for id, digest in messages.items() if id not in with_job}, using=using)
         failpoint("receive: row written")
-        with kept_open(using):
+        with require_transaction_intact(using):
             yield new
         # After a caught error, PostgreSQL's COMMIT would roll back, and MySQL may have done so already.
         if new and not Received.objects.using(using).filter(pk=min(new)).exists():
             raise NotAtomic(f"The transaction on {using!r} was rolled back under the handler.")
 
 
-def apply_apart(
+def apply_in_savepoint(
     id: UUID, new: set[UUID], handle: Callable[[], object], *, using: str
 ) -> BaseException | None:
     """Call a handler in a savepoint. If it raises, delete the message's record, and return the error."""
     connection = connections[using]
     try:
-        with transaction.atomic(using=using), kept_open(using):
+        with transaction.atomic(using=using), require_transaction_intact(using):
             handle()
     except BaseException as error:
         if connection.needs_rollback or connection.closed_in_transaction:  # the whole transaction is lost
@@ -75,11 +80,11 @@ def apply_apart(
     return None
 
 
-def known(ids: Collection[UUID], *, using: str) -> set[UUID]:
+def already_received(ids: Collection[UUID], *, using: str) -> set[UUID]:
     """Return the messages that were applied or handed over. Raises DatabaseBusy."""
-    with _busy_in_outage():
+    with _outage_as_database_busy():
         applied = Received.objects.using(using).filter(pk__in=ids).values_list("pk", flat=True)
-        return {*applied, *_handed_over(ids, using)}
+        return {*applied, *_handed_over_ids(ids, using)}
 
 
 def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
@@ -88,43 +93,43 @@ def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
     return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # they are not null
 
 
-def jobs_of(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
+def handed_over_jobs(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
     """Return the jobs of messages that were handed over, except jobs that have been pruned."""
     rows = Key.objects.using(using).filter(pk__in=[Key.id_of(INBOX, id.hex) for id in ids])
     jobs = Job.objects.using(using).filter(pk__in=list(rows.values_list("job_id", flat=True)))
     return {UUID(job.key): job for job in jobs.only("key", "payload", "headers")}
 
 
-def note_try(id: UUID, *, using: str) -> bool:
+def record_first_try(id: UUID, *, using: str) -> bool:
     """Commit a record that a message will be tried. Return whether it is the first. Raises DatabaseBusy."""
-    with _busy_in_outage(), handlers_transaction(using):
-        return bool(remember({tried_id(id): None}, using=using))
+    with _outage_as_database_busy(), handler_transaction(using):
+        return bool(remember({tried_marker_id(id): None}, using=using))
 
 
-def hand_over(job: NewJob, *, delay: float | None, using: str) -> bool:
+def hand_over_to_job(job: NewJob, *, delay: float | None, using: str) -> bool:
     """Commit a message's job, due after ``delay`` seconds. Return False if an unfinished job has its key.
 
     Raises DatabaseBusy, but not for a lost connection, because MySQL disconnects if a job is too large.
     """
     try:
-        with handlers_transaction(using):
+        with handler_transaction(using):
             written = Job.objects.using(using).filter(pk=job.id)
             if written.exists():
                 return True  # the reply to an earlier commit was lost
             if delay is not None:
-                job = job._replace(run_after=clock.after(clock.read(using), delay))
+                job = job._replace(run_after=clock.add_seconds(clock.read(using), delay))
             if job.intent is None:
-                add_one(job, using=using)
+                insert_one_without_time(job, using=using)
             else:
                 keys.enqueue([job], skip_refused=True, using=using)
             return written.exists()
     except Exception as error:
-        if is_outage(error) and not in_doubt(error):
-            raise DatabaseBusy(one_line(error)) from error
+        if is_outage(error) and not may_have_been_applied(error):
+            raise DatabaseBusy(one_line_message(error)) from error
         raise
 
 
-def _handed_over(ids: Collection[UUID], using: str) -> set[UUID]:
+def _handed_over_ids(ids: Collection[UUID], using: str) -> set[UUID]:
     """Return the messages that have a job, even a cancelled one. A pruned dead letter does not count."""
     by_key = {Key.id_of(INBOX, id.hex): id for id in ids}
     rows = Key.objects.using(using).filter(~Q(settled_as__in=GIVEN_UP), pk__in=by_key)
@@ -132,30 +137,33 @@ def _handed_over(ids: Collection[UUID], using: str) -> set[UUID]:
 
 
 @contextmanager
-def _busy_in_outage() -> Iterator[None]:
+def _outage_as_database_busy() -> Iterator[None]:
     try:
         yield
     except Exception as error:
         if is_outage(error):
-            raise DatabaseBusy(one_line(error)) from error
+            raise DatabaseBusy(one_line_message(error)) from error
         raise
 
 
 def prune(*, keep: float | None, using: str, now: datetime | None = None) -> int:
-    """Delete about ``SLICE`` rows that are older than ``keep`` seconds, and return how many."""
+    """Delete about ``PRUNE_BATCH_SIZE`` rows that are older than ``keep`` seconds, and return how many."""
     if keep is None:
         return 0
-    end = clock.after(clock.read(using, now), -min(keep, LONGEST_KEEP))
+    end = clock.add_seconds(clock.read(using, now), -min(keep, MAX_KEEP_SECONDS))
     old = Received.objects.using(using).filter(received_at__lt=end)
-    times = old.order_by(by_instant("received_at")).values_list("received_at", flat=True)
+    times = old.order_by(timestamp_order("received_at")).values_list("received_at", flat=True)
     if not times[:1]:
         return 0
-    for last in times[SLICE - 1 : SLICE]:
+    for last in times[PRUNE_BATCH_SIZE - 1 : PRUNE_BATCH_SIZE]:
         old = old.filter(received_at__lte=last or end)
     try:
-        with writing(using), lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
+        with (
+            write_transaction(using),
+            limit_lock_wait(LOCK_WAIT_SECONDS, using) if has_row_locks(using) else nullcontext(),
+        ):
             return int(old._raw_delete(using))
     except OperationalError as error:
-        if not lock_timed_out(error):
+        if not is_lock_timeout(error):
             raise
         return 0  # another worker is deleting these rows

@@ -15,15 +15,15 @@ from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.work import NewJob
 from django_backwave.models import Action, Outgoing
-from django_backwave.models.readable import is_unreadable
+from django_backwave.models.readable import is_unreadable_error
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, skip_locked, waiting, writing
+from django_backwave.store.database.locking import has_row_locks, lock_rows, skip_locked, write_transaction
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 from django_backwave.store.enqueue.unique import key_locks, keys
 
 
-class Head(Enum):
+class SendOutcome(Enum):
     """The result of trying to send the first message of a sequence."""
 
     GONE = auto()  # it was sent, here or by another flush
@@ -34,40 +34,42 @@ class Head(Enum):
 def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str) -> None:
     """Add a message to a sequence in the caller's transaction, and make sure that a flush follows."""
     refuse_foreign_transaction(using)
-    with writing(using):
+    with write_transaction(using):
         [landed] = keys.enqueue([flush], using=using)
-        if landed.admission is Admission.RETURN and first(sequence, using=using) is None:
-            hurry([flush], using=using)  # the existing flush may be waiting to retry a message that is gone
+        if landed.admission is Admission.RETURN and first_message(sequence, using=using) is None:
+            flush_now(
+                [flush], using=using
+            )  # the existing flush may be waiting to retry a message that is gone
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
         failpoint("outgoing: row written")
 
 
-def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
+def ensure_flushes(flushes: Iterable[NewJob], *, using: str) -> None:
     """Enqueue flushes, except for sequences whose flush is still waiting to start."""
     for flush in flushes:
         keys.enqueue([flush], skip_refused=True, using=using)
 
 
-def revive(flushes: Collection[NewJob], *, using: str) -> None:
+def ensure_flushes_without_waiting(flushes: Collection[NewJob], *, using: str) -> None:
     """Enqueue flushes, but skip locked keys: the transaction that holds a key enqueues a flush anyway."""
     for flush in flushes:
         try:
-            with writing(using):
-                if not key_locks.held_by_others([flush], using=using):
-                    ensure([flush], using=using)
+            with write_transaction(using):
+                if not key_locks.find_locked_by_others([flush], using=using):
+                    ensure_flushes([flush], using=using)
         except Exception as error:
-            if not is_unreadable(error):  # one unreadable key must not stop the other sequences
+            if not is_unreadable_error(error):  # one unreadable key must not stop the other sequences
                 raise
 
 
-def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
+def flush_now(flushes: Iterable[NewJob], *, using: str) -> None:
     """Enqueue flushes, and make those that already exist due now."""
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
-        ensure([flush._replace(intent=intent)], using=using)
+        ensure_flushes([flush._replace(intent=intent)], using=using)
 
 
-def first(sequence: str, *, using: str) -> Outgoing | None:
+def first_message(sequence: str, *, using: str) -> Outgoing | None:
     """Return the next message of a sequence."""
     # Filter by a range. With an equality, PostgreSQL may scan the primary key past all other sequences' rows.
     rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
@@ -77,30 +79,30 @@ def first(sequence: str, *, using: str) -> Outgoing | None:
     return row if row is not None and row.sequence == sequence else None
 
 
-def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Head:
+def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> SendOutcome:
     """Send a message by calling ``confirmed``. Delete the row, or store the refusal that the call returns.
 
     The row lock only keeps two flushes from sending the same message. SQLite takes no lock, because there a
     lock would block all writers.
     """
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
-    with writing(using) if has_row_locks(using) else nullcontext():
+    with write_transaction(using) if has_row_locks(using) else nullcontext():
         if not skip_locked(rows, using=using).values_list("pk"):
-            return Head.LOCKED if rows.exists() else Head.GONE
+            return SendOutcome.LOCKED if rows.exists() else SendOutcome.GONE
         if refusal := confirmed():
             rows.update(refusal=refusal)
-            return Head.REFUSED
+            return SendOutcome.REFUSED
         rows._raw_delete(using)
-    return Head.GONE
+    return SendOutcome.GONE
 
 
 def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
     """Delete messages without sending them, record who did it, and let their sequences continue now."""
     rows = Outgoing.objects.using(using).filter(pk__in=numbers)
-    with writing(using):
-        hurry(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
+    with write_transaction(using):
+        flush_now(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
         # Lock the rows, or a message that a flush is sending right now would be recorded as deleted.
-        found = list(waiting(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
+        found = list(lock_rows(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
         rows._raw_delete(using)
         done = {"at": clock.read(using), "actor": actor[:ACTOR_LENGTH], "verb": "delete_message"}
         Action.objects.using(using).bulk_create(

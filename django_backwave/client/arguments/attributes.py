@@ -9,10 +9,10 @@ from typing import Any
 from django.utils import functional
 
 
-def held_by(value: Any) -> dict[str, Any]:
+def raw_attributes(value: Any) -> dict[str, Any]:
     """Return the values in an object's slots and ``__dict__``."""
     held = {}
-    for name, slot in _slots(type(value)).items():
+    for name, slot in _slot_descriptors(type(value)).items():
         with suppress(AttributeError):  # the slot is unset
             held[name] = slot.__get__(value)
     with suppress(AttributeError):  # the object has no __dict__
@@ -20,10 +20,10 @@ def held_by(value: Any) -> dict[str, Any]:
     return held
 
 
-def put(value: Any, name: str, content: Any) -> None:
+def set_raw_attribute(value: Any, name: str, content: Any) -> None:
     """Write an attribute directly to the object's slot or ``__dict__``."""
     kind = type(value)
-    if has_descriptor(kind, name) and (slot := _slots(kind).get(name)):
+    if has_descriptor(kind, name) and (slot := _slot_descriptors(kind).get(name)):
         slot.__set__(value, content)
     else:
         with suppress(AttributeError):  # no __dict__; the caller notices when it reads the attribute back
@@ -32,19 +32,21 @@ def put(value: Any, name: str, content: Any) -> None:
 
 def has_descriptor(kind: type, name: str) -> bool:
     """Whether a class implements an attribute with a property, a slot or another data descriptor."""
-    return inspect.isdatadescriptor(_in_class(kind, name))
+    return inspect.isdatadescriptor(_class_attribute(kind, name))
 
 
-def is_incidental(kind: type, name: str) -> bool:
+def is_cached_or_dunder(kind: type, name: str) -> bool:
     """Whether an attribute need not be stored: it is a cached property, or has a dunder name."""
-    is_cached = isinstance(_in_class(kind, name), functools.cached_property | functional.cached_property)
+    is_cached = isinstance(
+        _class_attribute(kind, name), functools.cached_property | functional.cached_property
+    )
     return is_cached or (name.startswith("__") and name.endswith("__"))
 
 
-def _in_class(kind: type, name: str) -> Any:
+def _class_attribute(kind: type, name: str) -> Any:
     return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
 
 
-def _slots(kind: type) -> dict[str, MemberDescriptorType]:
+def _slot_descriptors(kind: type) -> dict[str, MemberDescriptorType]:
     members = (item for base in reversed(kind.__mro__[:-1]) for item in vars(base).items())
     return {name: each for name, each in members if isinstance(each, MemberDescriptorType)}

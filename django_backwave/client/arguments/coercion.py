@@ -26,14 +26,14 @@ from django.db.models import Model
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects, scalars
 from django_backwave.client.arguments.model_references import Reference
-from django_backwave.client.arguments.type_hints import Hint, hints_of, namespace_of, parts_of
+from django_backwave.client.arguments.type_hints import Hint, hints_of, namespace_of, split_hint
 from django_backwave.client.arguments.type_tags import Call, Tagged
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
 #: The maximum depth to which a recursive type alias is followed.
-_DEEPEST = 8
+_MAX_ALIAS_DEPTH = 8
 
 #: The keys in ``Shape.inside`` for a list's items, and a dict's keys and values. TypedDict fields use names.
 _ITEM, _KEY, _VALUE = range(3)
@@ -69,10 +69,10 @@ class Shape:
 
     def add(self, hint: Hint, depth: int = 0) -> Shape:
         """Merge an annotation into this shape, and return the shape."""
-        value = _evaluated(hint)
+        value = _evaluate_hint(hint)
         origin, hint = typing.get_origin(value), hint._replace(value=value)
         self.takes_none |= value in (None, type(None))
-        if depth > _DEEPEST or value in (None, type(None), ...):
+        if depth > _MAX_ALIAS_DEPTH or value in (None, type(None), ...):
             return self
         self.literals += typing.get_args(value) if origin is typing.Literal else ()
         if typing.is_typeddict(value):
@@ -85,7 +85,11 @@ class Shape:
         elif isinstance(value, type):
             self.kinds.add(value)
         else:
-            parts = [each for each in parts_of(hint) if isinstance(each, Hint) and _is_part(each, origin)]
+            parts = [
+                each
+                for each in split_hint(hint)
+                if isinstance(each, Hint) and _names_value_class(each, origin)
+            ]
             for each in parts or [Hint(object)]:
                 self.add(each, depth + 1)
         return self
@@ -95,29 +99,29 @@ class Shape:
         inside = (each for place, each in self.inside.items() if with_keys or place != _KEY)
         return self.kinds.union(*(each.all_kinds(with_keys=with_keys) for each in inside))
 
-    def given(self, stored: Any, *, rows: bool = True) -> Any:
+    def coerce(self, stored: Any, *, rows: bool = True) -> Any:
         """Convert a stored value to enum members, and with ``rows`` also primary keys to model references."""
         kind = type(stored)
         if kind is list:
-            return [self.item.given(each, rows=rows) for each in stored]
+            return [self.item.coerce(each, rows=rows) for each in stored]
         if kind is dict:
             keys = self.inside.get(_KEY, _ANY)
             return {
-                _member(keys.kinds, key): self.value_of(key).given(each, rows=rows)
+                _to_enum_member(keys.kinds, key): self.value_of(key).coerce(each, rows=rows)
                 for key, each in stored.items()
             }
         if kind is bool or stored is None:
             return stored
         match list(self.kinds):
             case [model] if rows and is_concrete_model(model):
-                return _reference(model, stored)
-        return _member(self.kinds, stored)
+                return _to_reference(model, stored)
+        return _to_enum_member(self.kinds, stored)
 
 
 _ANY = Shape()
 
 
-def is_member_class(kind: type) -> bool:
+def is_value_like_enum(kind: type) -> bool:
     """Whether an enum's members can stand in for their values: they are equal, and print the same."""
     return issubclass(kind, ReprEnum) and kind.__str__ is not Enum.__str__
 
@@ -127,7 +131,7 @@ def is_concrete_model(kind: type) -> bool:
     return issubclass(kind, Model) and kind is not Model and not kind._meta.abstract
 
 
-def reads_rows(task: BackWaveTask) -> bool:
+def may_load_instances(task: BackWaveTask) -> bool:
     """Whether primary keys may be converted to instances. Not under a decorator, which may do that itself."""
     function = task.func
     while hasattr(function, "__wrapped__"):
@@ -138,39 +142,39 @@ def reads_rows(task: BackWaveTask) -> bool:
     return True
 
 
-def shapes_of(task: BackWaveTask) -> dict[str, Shape]:
+def parameter_shapes(task: BackWaveTask) -> dict[str, Shape]:
     """Return the shapes of a handler's annotated parameters."""
     hints = hints_of(inspect.unwrap(task.func))
     return {name: Shape().add(hints[name]) for name in registry.signature(task).parameters if name in hints}
 
 
-def as_annotated(task: BackWaveTask, call: Call) -> Call:
+def coerce_call(task: BackWaveTask, call: Call) -> Call:
     """Convert a stored call's values to the annotated enum members and model references, without a query."""
-    if task.json_only or not (shapes := _converting(task.job_name, task.func)):
+    if task.json_only or not (shapes := _shapes_for_coercion(task.job_name, task.func)):
         return call
     by_position, rest, by_name, others = shapes
-    rows, positions = reads_rows(task), chain(by_position, repeat(rest))
-    args = [shape.given(value, rows=rows) for value, shape in zip(call.args, positions, strict=False)]
-    kwargs = {name: by_name.get(name, others).given(value, rows=rows) for name, value in call.kwargs.items()}
+    rows, positions = may_load_instances(task), chain(by_position, repeat(rest))
+    args = [shape.coerce(value, rows=rows) for value, shape in zip(call.args, positions, strict=False)]
+    kwargs = {name: by_name.get(name, others).coerce(value, rows=rows) for name, value in call.kwargs.items()}
     return Call(args, kwargs, typed=True)
 
 
-def renamed(task: BackWaveTask, call: Call) -> Call:
+def rename_id_arguments(task: BackWaveTask, call: Call) -> Call:
     """Rename a keyword such as ``order_id`` to ``order``, if the handler now takes that model instance."""
-    shapes = shapes_of(task) if reads_rows(task) and not task.json_only else {}
+    shapes = parameter_shapes(task) if may_load_instances(task) and not task.json_only else {}
     takes_row = (name for name, shape in shapes.items() if any(map(is_concrete_model, shape.kinds)))
     names = {f"{name}_{end}": name for name in takes_row if name not in call.kwargs for end in ("id", "pk")}
-    new = {old: name for old, name in names.items() if old not in registry.parameters(task)}
+    new = {old: name for old, name in names.items() if old not in registry.parameter_names(task)}
     return call._replace(kwargs={new.get(name, name): value for name, value in call.kwargs.items()})
 
 
 @lru_cache(maxsize=1024)  # the function is part of the cache key, because a reload replaces it
-def _converting(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Shape], Shape] | None:
+def _shapes_for_coercion(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Shape], Shape] | None:
     """Return the shapes by position, of ``*args``, by name and of ``**kwargs``; None if nothing converts."""
     task = registry.resolve(name)
-    shapes = {} if task is None else shapes_of(task)
+    shapes = {} if task is None else parameter_shapes(task)
     kinds = (kind for shape in shapes.values() for kind in shape.all_kinds())
-    if task is None or not any(is_member_class(kind) or is_concrete_model(kind) for kind in kinds):
+    if task is None or not any(is_value_like_enum(kind) or is_concrete_model(kind) for kind in kinds):
         return None
     by_position, rest, by_name, others = list[Shape](), _ANY, dict[str, Shape](), _ANY
     for each in registry.signature(task).parameters.values():
@@ -187,17 +191,17 @@ def _converting(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Sha
     return by_position, rest, by_name, others
 
 
-def _member(kinds: set[type], stored: Any) -> Any:
+def _to_enum_member(kinds: set[type], stored: Any) -> Any:
     """Return the only enum member with this value. Else, or if any type is allowed, return the value."""
     found = []
-    for kind in () if kinds & {object, Any} else filter(is_member_class, kinds):
+    for kind in () if kinds & {object, Any} else filter(is_value_like_enum, kinds):
         with suppress(TypeError, ValueError):
             found.append(kind(stored))
     # An enum's ``_missing_`` may answer with a member of another value.
     return found[0] if len(found) == 1 and found[0] == stored else stored
 
 
-def _reference(model: Any, stored: Any) -> Any:
+def _to_reference(model: Any, stored: Any) -> Any:
     with suppress(LookupError, ValueError):
         if type(stored) is not Tagged:
             return Reference.by_primary_key(model, stored)
@@ -206,25 +210,25 @@ def _reference(model: Any, stored: Any) -> Any:
     return stored
 
 
-def _is_part(hint: Hint, origin: Any) -> bool:
+def _names_value_class(hint: Hint, origin: Any) -> bool:
     """Whether a part of an annotation names a class of values, and not just ``Union`` or ``Annotated``."""
     return (
         hint.value is not origin or objects.is_declarable(origin) or isinstance(origin, typing.TypeAliasType)
     )
 
 
-def _evaluated(hint: Hint) -> Any:
+def _evaluate_hint(hint: Hint) -> Any:
     text = hint.value.__forward_arg__ if isinstance(hint.value, typing.ForwardRef) else hint.value
     if type(text) is not str:
         return text
     try:
-        value = eval(text, {}, _Names(namespace_of(hint)))  # noqa: S307 - source code, never a row's text
+        value = eval(text, {}, _GuessingNamespace(namespace_of(hint)))  # noqa: S307 - source code, never a row's text
     except Exception:
         return object
     return typing.ForwardRef(value) if type(value) is str else value
 
 
-class _Names(dict[str, Any]):
+class _GuessingNamespace(dict[str, Any]):
     """A module's namespace, with guesses for the names that it imports only under TYPE_CHECKING."""
 
     def __missing__(self, name: str) -> Any:

@@ -11,30 +11,30 @@ from typing import TYPE_CHECKING, Any
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.arguments.type_hints import Hint, Unresolved, hints_of, parts_of
-from django_backwave.client.payload import shown
+from django_backwave.client.arguments.type_hints import Hint, UnresolvedName, hints_of, split_hint
+from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
 
-class Declared:
+class DeclaredClasses:
     """The classes reachable from some annotations, by name, and the names that could not be evaluated."""
 
     def __init__(self) -> None:
         self.classes: dict[str, set[type]] = {}
-        self.unresolved: set[Unresolved] = set()
+        self.unresolved: set[UnresolvedName] = set()
         self._seen: dict[tuple[Any, ...], Hint] = {}  # keeps the hints alive, so that their ids stay unique
 
-    def add(self, hints: Iterable[Hint | Unresolved], *, exact: bool) -> None:
+    def add(self, hints: Iterable[Hint | UnresolvedName], *, exact: bool) -> None:
         """Collect the classes in hints. Those that pass as JSON, such as choices, count only if ``exact``."""
         for hint in hints:
-            if isinstance(hint, Unresolved):
+            if isinstance(hint, UnresolvedName):
                 self.unresolved.add(hint)
-            elif (key := (_identity(hint), exact)) not in self._seen:
+            elif (key := (_hint_key(hint), exact)) not in self._seen:
                 self._seen[key] = hint
-                self.add(parts_of(hint), exact=exact)
+                self.add(split_hint(hint), exact=exact)
                 self._add_class(hint.value, exact=exact)
 
     def _add_class(self, kind: Any, *, exact: bool) -> None:
@@ -46,7 +46,7 @@ class Declared:
             self.add(hints_of(kind).values(), exact=exact)
 
 
-def _identity(hint: Hint) -> Any:
+def _hint_key(hint: Hint) -> Any:
     """Return a hint's deduplication key. A recursive alias repeats the same string in new objects."""
     text = getattr(hint.value, "__forward_arg__", hint.value)
     return (text, id(hint.owner)) if type(text) is str else id(hint.value)
@@ -58,45 +58,47 @@ def _field_hints(kind: Any) -> list[Hint]:
     if objects.is_pydantic(kind):
         return [Hint(field.annotation, kind) for field in kind.model_fields.values()]
     hints = {name: hint for base in reversed(kind.__mro__) for name, hint in hints_of(base).items()}
-    return [hints[name] for name in objects.names_of(kind) if name in hints]
+    return [hints[name] for name in objects.field_names(kind) if name in hints]
 
 
-def declared_by(task: BackWaveTask) -> Declared:
+def find_declared_classes(task: BackWaveTask) -> DeclaredClasses:
     """Return the classes in a job's ``types``, in its handler's annotations, and in their fields."""
-    found, hints = Declared(), hints_of(inspect.unwrap(task.func))
+    found, hints = DeclaredClasses(), hints_of(inspect.unwrap(task.func))
     found.add(map(Hint, task.types), exact=True)
     found.add((hints[name] for name in registry.signature(task).parameters if name in hints), exact=False)
     return found
 
 
-_known: dict[tuple[Any, ...], Declared] = {}
+_declared_cache: dict[tuple[Any, ...], DeclaredClasses] = {}
 
 
 def classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
     key = (inspect.unwrap(task.func), task.types)  # an error tracker may wrap it anew for each enqueue
-    found = _known.get(key)
+    found = _declared_cache.get(key)
     # Retry unresolved names: their module may have been only partly imported at the last lookup.
     if found is None or (found.unresolved and name not in found.classes):
-        found = _known[key] = declared_by(task)
+        found = _declared_cache[key] = find_declared_classes(task)
     return found.classes.get(name, set())
 
 
-def kept_in_arguments(task: BackWaveTask) -> tuple[type, ...]:
+def argument_types(task: BackWaveTask) -> tuple[type, ...]:
     """Return the entries of a job's ``types`` that apply to its arguments, and not only to step results."""
     return tuple(kind for kind in task.types if kind is bytes or objects.is_declarable(kind))
 
 
-def as_types(value: Any, what: str) -> tuple[type, ...]:
+def parse_types(value: Any, what: str) -> tuple[type, ...]:
     """Validate and return the ``types`` option of ``@job``. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
-        raise InvalidJob(f"{what} must be a list of classes, got {shown(value)}. For example: [Address].")
+        raise InvalidJob(
+            f"{what} must be a list of classes, got {short_repr(value)}. For example: [Address]."
+        )
     for kind in value:
         is_built_in = isinstance(kind, type) and (kind in (dict, int, tuple) or scalar_of(kind))
         if not is_built_in and not objects.is_declarable(kind):
             raise InvalidJob(
                 f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, and for the "
-                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {shown(kind)}. Take "
+                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(kind)}. Take "
                 "it out: models need no declaration, and other classes can't be stored."
             )
     return tuple(value)

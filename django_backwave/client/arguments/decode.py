@@ -10,7 +10,7 @@ from django_backwave.client.arguments import model_references, objects, scalars
 from django_backwave.client.arguments.declared_classes import classes_named
 from django_backwave.client.arguments.model_references import Reference
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import InvalidArguments
 
 if TYPE_CHECKING:
@@ -21,17 +21,19 @@ if TYPE_CHECKING:
 _COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
 
 
-def rebuilt(task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] = Reference.unread) -> Call:
+def decode_call(
+    task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] = Reference.deferred_instance
+) -> Call:
     """Return a call with its type tags decoded, without a query. Raises InvalidArguments."""
     if not call.typed:
         return call
-    reader = Reader(task, row_for)
+    reader = TagDecoder(task, row_for)
     return Call(reader.value(call.args), reader.value(call.kwargs))
 
 
-def rows_in(task: BackWaveTask, call: Call) -> list[Model]:
+def instances_in_call(task: BackWaveTask, call: Call) -> list[Model]:
     """Return the instances in a call, without a query. Raises InvalidArguments."""
-    return [each.unread() for each in Arguments(task, call).references]
+    return [each.deferred_instance() for each in Arguments(task, call).references]
 
 
 class Arguments:
@@ -42,19 +44,19 @@ class Arguments:
         self._task, self._call = task, call
         self.may_be_gone: Callable[[Reference], bool] = lambda _: False  # a step may have deleted a row
         self.references: dict[Reference, None] = {}  # a set with an order
-        self.unread = rebuilt(task, call, self._note)
+        self.unread = decode_call(task, call, self._collect_reference)
 
-    def _note(self, reference: Reference) -> Any:
+    def _collect_reference(self, reference: Reference) -> Any:
         self.references[reference] = None
-        return reference.unread()
+        return reference.deferred_instance()
 
     def read(self) -> Call:
         """Fetch the model instances, and return the decoded call. Raises RowGone."""
-        found = model_references.fetch(self.references, may_be_gone=self.may_be_gone)
-        return rebuilt(self._task, self._call, found.__getitem__)
+        found = model_references.fetch_instances(self.references, may_be_gone=self.may_be_gone)
+        return decode_call(self._task, self._call, found.__getitem__)
 
 
-class Reader:
+class TagDecoder:
     """Turns JSON with tags into values. ``row_for`` returns the instance for a reference."""
 
     def __init__(self, task: BackWaveTask, row_for: Callable[[Reference], Any]) -> None:
@@ -72,14 +74,14 @@ class Reader:
         if kind is not Tagged:
             return stored
         try:
-            return self._tagged(stored)
+            return self._decode_tag(stored)
         except InvalidArguments:
             raise
         except Exception as error:  # default factories and __hash__ are project code, and may raise anything
-            tag = shown(next(iter(stored), ""))
+            tag = short_repr(next(iter(stored), ""))
             raise InvalidArguments(f"The value with the tag {tag} cannot be rebuilt: {error}") from error
 
-    def _tagged(self, stored: Tagged) -> Any:
+    def _decode_tag(self, stored: Tagged) -> Any:
         if len(stored) != 1:
             raise ValueError("it has other keys beside the tag")
         [(tag, content)] = stored.items()
@@ -89,18 +91,20 @@ class Reader:
             case list() if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](self.value(content))
             case [str(), _] | [str(), _, str()] if tag == ROW:
-                return self._row_for(Reference.read(*self.value(content)))
+                return self._row_for(Reference.from_tag(*self.value(content)))
             case [str(name), str(member)] if tag == ENUM:
-                return objects.member_of(self._class(name, is_enum=True), member)
+                return objects.decode_member(self._find_class(name, is_enum=True), member)
             case [str(name), fields, *more] if tag == OBJECT and type(fields) is dict:
-                return objects.built(self._class(name, is_enum=False), self.value(fields), *self.value(more))
+                return objects.build_object(
+                    self._find_class(name, is_enum=False), self.value(fields), *self.value(more)
+                )
         raise ValueError("this version knows no such tag, or its content is damaged")
 
-    def _class(self, name: str, *, is_enum: bool) -> Any:
+    def _find_class(self, name: str, *, is_enum: bool) -> Any:
         found = classes_named(self._task, name)
         if len(found) != 1:
             how_many = "several classes" if found else "no class"
-            raise LookupError(f"{self._task.module_path} declares {how_many} named {shown(name)}")
+            raise LookupError(f"{self._task.module_path} declares {how_many} named {short_repr(name)}")
         [kind] = found
         if issubclass(kind, Enum) is not is_enum:
             raise TypeError(f"{name} is another kind of class than the stored one")

@@ -7,48 +7,52 @@ from typing import Any
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Tagged
 
 #: A list, dict or object that is longer than this gets a line for each item.
-WIDTH = 80
+MAX_LINE_WIDTH = 80
 
 
-def call_text(function: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+def format_call(function: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Format a call on one line if it is short, or else with one argument per line."""
-    named = (f"{name}={value_text(value, wrap=True)}" for name, value in kwargs.items())
-    return _enclosed(f"{function}(", [*(value_text(value, wrap=True) for value in args), *named], ")", True)
+    named = (f"{name}={format_value(value, wrap=True)}" for name, value in kwargs.items())
+    return _join_in_brackets(
+        f"{function}(", [*(format_value(value, wrap=True) for value in args), *named], ")", True
+    )
 
 
-def value_text(value: Any, *, wrap: bool = False) -> str:
+def format_value(value: Any, *, wrap: bool = False) -> str:
     """Format a stored value with readable type tags: ``[date(2026-03-01), shop.Order(pk=7)]``."""
-    if type(value) is Tagged and len(value) == 1 and (text := _tag_text(value, wrap)):
+    if type(value) is Tagged and len(value) == 1 and (text := _format_tag(value, wrap)):
         return text
     if isinstance(value, list):
-        return _enclosed("[", [value_text(each, wrap=wrap) for each in value], "]", wrap)
+        return _join_in_brackets("[", [format_value(each, wrap=wrap) for each in value], "]", wrap)
     if isinstance(value, dict):
-        items = [f"{value_text(key)}: {value_text(each, wrap=wrap)}" for key, each in value.items()]
-        return _enclosed("{", items, "}", wrap)
+        items = [f"{format_value(key)}: {format_value(each, wrap=wrap)}" for key, each in value.items()]
+        return _join_in_brackets("{", items, "}", wrap)
     return json.dumps(value, ensure_ascii=False)
 
 
-def _tag_text(value: Tagged, wrap: bool) -> str | None:
+def _format_tag(value: Tagged, wrap: bool) -> str | None:
     """Format a type tag. Return None if it is damaged or unknown."""
     [(tag, content)] = value.items()
     match content:
         case [str(label), pk, *alias] if tag == ROW:
-            using = "".join(f", using={value_text(each)}" for each in alias)
-            return f"{label}(pk={value_text(pk)}{using})"
+            using = "".join(f", using={format_value(each)}" for each in alias)
+            return f"{label}(pk={format_value(pk)}{using})"
         case [str(name), str(member)] if tag == ENUM:
             return f"{name}.{member}" if member else f"{name}(0)"
         case [str(name), dict(fields), *more] if tag == OBJECT:
             extra = more[-1] if more and type(more[-1]) is dict else {}  # a pydantic model's extra fields
             items = [
-                f"{key}={value_text(each, wrap=wrap)}" for key, each in (*fields.items(), *extra.items())
+                f"{key}={format_value(each, wrap=wrap)}" for key, each in (*fields.items(), *extra.items())
             ]
-            return _enclosed(f"{name}(", items, ")", wrap)
+            return _join_in_brackets(f"{name}(", items, ")", wrap)
         case list() if tag in COLLECTIONS.values():
-            return _enclosed(f"{tag[1:]}(", [value_text(each, wrap=wrap) for each in content], ")", wrap)
-    return _scalar_text(tag, content)
+            return _join_in_brackets(
+                f"{tag[1:]}(", [format_value(each, wrap=wrap) for each in content], ")", wrap
+            )
+    return _format_scalar(tag, content)
 
 
-def _scalar_text(tag: str, content: Any) -> str | None:
+def _format_scalar(tag: str, content: Any) -> str | None:
     match tag, content:
         case "$uuid" | "$date" | "$datetime" | "$time" | "$decimal", str():
             return f"{tag[1:]}({content})"
@@ -62,9 +66,9 @@ def _scalar_text(tag: str, content: Any) -> str | None:
     return None
 
 
-def _enclosed(opening: str, items: list[str], closing: str, wrap: bool) -> str:
+def _join_in_brackets(opening: str, items: list[str], closing: str, wrap: bool) -> str:
     line = f"{opening}{', '.join(items)}{closing}"
-    if not wrap or len(line) <= WIDTH:
+    if not wrap or len(line) <= MAX_LINE_WIDTH:
         return line
     indented = ",\n".join(items).replace("\n", "\n  ")
     return f"{opening}\n  {indented}\n{closing}"

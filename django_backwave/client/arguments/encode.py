@@ -16,11 +16,11 @@ from django.utils.functional import Promise
 from django_backwave import conf
 from django_backwave.client import payload
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.declared_classes import classes_named, kept_in_arguments
+from django_backwave.client.arguments.declared_classes import argument_types, classes_named
 from django_backwave.client.arguments.model_references import Reference
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 
@@ -40,13 +40,13 @@ _JSON_REMEDY = (
 #: A few lists that share their items can expand to more values than fit in memory, so the writer has a budget
 #: of ``_BUDGET_FACTOR`` times MAX_PAYLOAD. Each value costs ``_COST_PER_VALUE``, and each character costs 1.
 #: A value takes at least one byte of JSON, so a call within MAX_PAYLOAD never exhausts the budget.
-_VALUE = 8
-_ROOM = 10
+_COST_PER_VALUE = 8
+_BUDGET_FACTOR = 10
 
-_SIMPLE = frozenset({str, int, float, bool, type(None)})
+_JSON_SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
-class Encoded(NamedTuple):
+class EncodedCall(NamedTuple):
     """An encoded call. ``had_tags``: the caller passed values with type tags, such as a result's ``args``."""
 
     text: str
@@ -56,115 +56,115 @@ class Encoded(NamedTuple):
 
 def encode_call(
     task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any], *, most: int | None = None
-) -> Encoded:
+) -> EncodedCall:
     """Return the payload of a call.
 
     ``most``: the value of MAX_PAYLOAD, if the caller has already read that setting.
 
     Raises InvalidArguments for a value that can't be stored, and InvalidJob above ``MAX_PAYLOAD`` bytes.
     """
-    most = conf.size("MAX_PAYLOAD") if most is None else most
-    writer = Writer(task, most)
+    most = conf.size_in_bytes("MAX_PAYLOAD") if most is None else most
+    writer = TagEncoder(task, most)
     by_position = [writer.argument(at, value) for at, value in enumerate(args)]
     by_name = {writer.argument(None, name): writer.argument(name, value) for name, value in kwargs.items()}
     call = Call(by_position, by_name, writer.typed)
-    text = payload.text_of(
+    text = payload.encode_within_limit(
         call.stored(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
     )
-    return Encoded(text, call, writer.had_tags)
+    return EncodedCall(text, call, writer.had_tags)
 
 
 class TooLarge(Exception):
     """The arguments already exceed the size budget, so encoding stops early."""
 
 
-class Writer:
+class TagEncoder:
     """Encodes values as JSON with type tags. ``typed`` is set once it has written a tag."""
 
-    __slots__ = ("_kept", "_left", "_most", "_task", "had_tags", "typed")
+    __slots__ = ("_budget_left", "_exact_types", "_max_bytes", "_task", "had_tags", "typed")
 
     def __init__(self, task: BackWaveTask, most: int) -> None:
-        self._task, self._most, self._left = task, most, most * _ROOM
-        self._kept = task.types and kept_in_arguments(task)
+        self._task, self._max_bytes, self._budget_left = task, most, most * _BUDGET_FACTOR
+        self._exact_types = task.types and argument_types(task)
         self.typed = self.had_tags = False
 
     def value(self, value: Any) -> Any:
         """Return any value as JSON with tags. Raises TypeError, ValueError, OverflowError or TooLarge."""
-        return self._loose(value, 0)
+        return self._encode_loosely(value, 0)
 
     def argument(self, place: int | str | None, value: Any) -> Any:
         """Encode one argument. ``place`` is its position or name, or None to encode a keyword's name."""
         try:
-            return self._key(value) if place is None else self._loose(value, 0)
+            return self._encode_key(value) if place is None else self._encode_loosely(value, 0)
         except (TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
-                f"The payload of {self._task.module_path} is far more than {self._most:,} bytes of JSON. "
+                f"The payload of {self._task.module_path} is far more than {self._max_bytes:,} bytes of JSON. "
                 "Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
             ) from None
         except (TypeError, ValueError) as error:
-            label = f"args[{place}]" if isinstance(place, int) else f"kwargs[{shown(place)}]"
+            label = f"args[{place}]" if isinstance(place, int) else f"kwargs[{short_repr(place)}]"
             label = "an argument's name" if place is None else label
             remedy = _JSON_REMEDY if self._task.json_only else _REMEDY
             raise InvalidArguments(f"{error} in {label} of {self._task.module_path}. {remedy}") from None
 
-    def _loose(self, value: Any, depth: int) -> Any:
+    def _encode_loosely(self, value: Any, depth: int) -> Any:
         """Write a value outside any declared class, where a tuple may become a list."""
         kind = type(value)
-        if kind in _SIMPLE:
-            return self._simple(value)
+        if kind in _JSON_SCALAR_TYPES:
+            return self._encode_scalar(value)
         if kind is list or kind is dict:
-            return self._container(value, depth, self._loose)
-        return self._unusual(value, depth)
+            return self._encode_container(value, depth, self._encode_loosely)
+        return self._encode_non_json(value, depth)
 
-    def _unusual(self, value: Any, depth: int) -> Any:
+    def _encode_non_json(self, value: Any, depth: int) -> Any:
         """Continue ``_encode_loosely`` for a value whose type is not a plain JSON type."""
         kind = type(value)
         if kind is Tagged:
-            return self._given_tag(value, depth)
-        if issubclass(kind, self._kept):
-            return self._exact(value, depth)
+            return self._copy_tag(value, depth)
+        if issubclass(kind, self._exact_types):
+            return self._encode_exactly(value, depth)
         if issubclass(kind, str | int | float):
-            return self._simple(value)
+            return self._encode_scalar(value)
         if issubclass(kind, bytes):
-            return self._text_in(value)
+            return self._encode_bytes(value)
         if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
-            return self._container(value, depth, self._loose)
+            return self._encode_container(value, depth, self._encode_loosely)
         if self._task.json_only or kind in COLLECTIONS:
-            raise TypeError(f"Unsupported type {kind.__qualname__} ({_brief(value)})")
-        return self._exact(value, depth)
+            raise TypeError(f"Unsupported type {kind.__qualname__} ({_repr_without_query(value)})")
+        return self._encode_exactly(value, depth)
 
-    def _exact(self, value: Any, depth: int) -> Any:
+    def _encode_exactly(self, value: Any, depth: int) -> Any:
         """Encode a value so that decoding restores its exact type."""
         kind = type(value)
-        if kind in _SIMPLE:
-            return self._simple(value)
+        if kind in _JSON_SCALAR_TYPES:
+            return self._encode_scalar(value)
         if kind is dict and (odd := [key for key in value if type(key) is not str]):
-            raise TypeError(f"Dict key that is not a plain string ({shown(odd[0])})")
+            raise TypeError(f"Dict key that is not a plain string ({short_repr(odd[0])})")
         if kind is list or kind is dict:
-            return self._container(value, depth, self._exact)
+            return self._encode_container(value, depth, self._encode_exactly)
         payload.check_depth(depth)  # a type tag adds a level of nesting too
         self.typed = True
-        return Tagged([self._tag(value, depth + 1)])
+        return Tagged([self._encode_as_tag(value, depth + 1)])
 
-    def _tag(self, value: Any, depth: int) -> tuple[str, Any]:
+    def _encode_as_tag(self, value: Any, depth: int) -> tuple[str, Any]:
         kind = type(value)
         if scalar := scalar_of(kind):
-            return scalar.tag, self._exact(scalar.write(value), depth)
+            return scalar.tag, self._encode_exactly(scalar.write(value), depth)
         if kind in COLLECTIONS:
-            items = self._container(list(value), depth, self._exact)
+            items = self._encode_container(list(value), depth, self._encode_exactly)
             # Equal sets get equal text, whatever the process's hash seed is.
             return COLLECTIONS[kind], items if kind is tuple else sorted(items, key=encode_json)
         if isinstance(value, Model):
-            return ROW, self._exact(Reference.to(value).content(), depth)
+            return ROW, self._encode_exactly(Reference.for_instance(value).tag_content(), depth)
         self._expect_declared(value)
         if isinstance(value, Enum):
-            return ENUM, self._exact([kind.__qualname__, objects.member_content(value)], depth)
-        return OBJECT, self._exact([kind.__qualname__, *objects.state_of(value)], depth)
+            return ENUM, self._encode_exactly([kind.__qualname__, objects.encode_member(value)], depth)
+        return OBJECT, self._encode_exactly([kind.__qualname__, *objects.get_object_state(value)], depth)
 
     def _expect_declared(self, value: Any) -> None:
         kind, name = type(value), type(value).__qualname__
         if not objects.is_declarable(kind):
-            raise TypeError(f"Unsupported type {name} ({_described(value)})")
+            raise TypeError(f"Unsupported type {name} ({_describe_unsupported(value)})")
         found = classes_named(self._task, name)
         if kind not in found:
             raise TypeError(
@@ -175,70 +175,70 @@ class Writer:
             modules = " and ".join(sorted(each.__module__ for each in found))
             raise TypeError(f"Two declared classes named {name} (of {modules}; rename one)")
 
-    def _given_tag(self, value: Tagged, depth: int) -> Tagged:
+    def _copy_tag(self, value: Tagged, depth: int) -> Tagged:
         """Copy a type tag from a result or a schedule. Re-encoding could change an instance's database."""
         if self._task.json_only:
-            raise TypeError(f"Value of a job that is not plain JSON ({shown(value)})")
+            raise TypeError(f"Value of a job that is not plain JSON ({short_repr(value)})")
         self.typed = self.had_tags = True
-        return Tagged(self._container(value, depth, self._loose))
+        return Tagged(self._encode_container(value, depth, self._encode_loosely))
 
-    def _text_in(self, value: bytes) -> Any:
+    def _encode_bytes(self, value: bytes) -> Any:
         try:
-            return self._simple(value)
+            return self._encode_scalar(value)
         except ValueError as error:
             if self._task.json_only:
                 raise
             raise ValueError(f"{error} without @job(types=[bytes])") from None
 
-    def _simple(self, value: Any) -> Any:
+    def _encode_scalar(self, value: Any) -> Any:
         if type(value) is not str or not value.isascii() or "\0" in value:
-            value = payload.plain_json(value)
+            value = payload.to_plain_json(value)
         if isinstance(value, str):
-            self._left -= len(value)
+            self._budget_left -= len(value)
         elif isinstance(value, int):
-            self._left -= value.bit_length() // 4
-        if self._left < 0:
+            self._budget_left -= value.bit_length() // 4
+        if self._budget_left < 0:
             raise TooLarge
         return value
 
-    def _key(self, key: Any) -> Any:
+    def _encode_key(self, key: Any) -> Any:
         if type(key) is str:
-            return self._simple(key)
-        if issubclass(type(key), self._kept):
-            raise TypeError(f"Dict key that would lose its type ({shown(key)}; use a plain string)")
-        return self._simple(payload.checked_key(key))
+            return self._encode_scalar(key)
+        if issubclass(type(key), self._exact_types):
+            raise TypeError(f"Dict key that would lose its type ({short_repr(key)}; use a plain string)")
+        return self._encode_scalar(payload.check_dict_key(key))
 
-    def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
+    def _encode_container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
         kind = type(value)
         if kind is not list and kind is not dict:
             payload.check_container(value)
         payload.check_depth(depth)
-        self._left -= _VALUE * len(value)
-        if self._left < 0:
+        self._budget_left -= _COST_PER_VALUE * len(value)
+        if self._budget_left < 0:
             raise TooLarge
         if kind is list or (kind is not dict and not isinstance(value, Mapping)):
             return [write(item, depth + 1) for item in value]
-        plain = {self._key(key): write(item, depth + 1) for key, item in value.items()}
+        plain = {self._encode_key(key): write(item, depth + 1) for key, item in value.items()}
         payload.check_keys_differ(plain, value)
         return plain
 
 
-def _brief(value: Any) -> str:
+def _repr_without_query(value: Any) -> str:
     """Return a value for a message. The ``repr`` of a QuerySet would be a query."""
-    return f"of {value.model.__name__}" if isinstance(value, QuerySet) else shown(value)
+    return f"of {value.model.__name__}" if isinstance(value, QuerySet) else short_repr(value)
 
 
-def _described(value: Any) -> str:
+def _describe_unsupported(value: Any) -> str:
     """Return a refused value for a message, with what to pass instead."""
     if isinstance(value, QuerySet | Manager):
-        return f"{_brief(value)}; pass list() of its rows, or their primary keys"
+        return f"{_repr_without_query(value)}; pass list() of its rows, or their primary keys"
     base = next((each for each in type(value).__mro__ if scalar_of(each)), None)
     if getattr(value.__class__, "__name__", "") == "AnonymousUser":
         return "an anonymous user has no row: pass None"
     if base is not None:
-        return f"{shown(value)}; a subclass may hold more: convert it to a plain {base.__name__}"
+        return f"{short_repr(value)}; a subclass may hold more: convert it to a plain {base.__name__}"
     if isinstance(value, Promise):
-        return f"{shown(value)}; pass str() of it"
+        return f"{short_repr(value)}; pass str() of it"
     if objects.passes_as_json(type(value)):
-        return f"{shown(value)}; inside a declared class, use a plain str, number, list or dict"
-    return shown(value)
+        return f"{short_repr(value)}; inside a declared class, use a plain str, number, list or dict"
+    return short_repr(value)

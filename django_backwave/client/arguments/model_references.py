@@ -17,9 +17,9 @@ from django.db.models.base import ModelState
 
 from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.payload import as_stored, shown
+from django_backwave.client.payload import short_repr, to_base_type
 from django_backwave.exceptions import RowGone
-from django_backwave.store.database.aliases import has_the_rows_of
+from django_backwave.store.database.aliases import is_alias_or_replica_of
 
 
 class Reference(NamedTuple):
@@ -30,26 +30,26 @@ class Reference(NamedTuple):
     alias: str
 
     @classmethod
-    def to(cls, row: Model) -> Reference:
+    def for_instance(cls, row: Model) -> Reference:
         """Return the reference to an instance, without a query. Raises ValueError."""
         model, label = row.__class__, row._meta.label  # not type(): request.user is a lazy object
-        if row._state.adding or None in _parts(model, row.pk):
+        if row._state.adding or None in _pk_parts(model, row.pk):
             raise ValueError(f"Instance of {label} that is not saved, or was deleted (save it first)")
         if row._meta.apps is not apps:
             raise ValueError(f"Instance of a migration's own {label} (pass its primary key)")
-        return cls(model, _key_of(row), alias_of(row))
+        return cls(model, _normalized_pk(row), database_to_fetch_from(row))
 
     @classmethod
-    def read(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
+    def from_tag(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
         """Build a reference from the content of a ``$row`` tag. Raises LookupError or ValueError."""
         try:
             model = apps.get_model(label)
         except (LookupError, ValueError):
-            raise LookupError(f"no installed model is named {shown(label)}") from None
+            raise LookupError(f"no installed model is named {short_repr(label)}") from None
         if alias not in connections.settings:
-            raise LookupError(f"DATABASES has no alias {shown(alias)}")
+            raise LookupError(f"DATABASES has no alias {short_repr(alias)}")
         # Compare strictly, because the ORM would accept True, 1.5 and "1" for the key 1.
-        if None in _parts(model, pk) or repr(_normal(model, pk)) != repr(pk):
+        if None in _pk_parts(model, pk) or repr(_normalize_pk(model, pk)) != repr(pk):
             raise ValueError(f"its primary key is not of the type that {label} has")
         return cls(model, pk, alias)
 
@@ -58,24 +58,24 @@ class Reference(NamedTuple):
         """Build a reference from a bare primary key. Raises ValueError."""
         if isinstance(pk, float):  # the ORM would truncate it to an integer
             raise ValueError(pk)
-        return cls(model, _normal(model, pk), "")
+        return cls(model, _normalize_pk(model, pk), "")
 
-    def content(self) -> list[Any]:
+    def tag_content(self) -> list[Any]:
         """Return the content of the reference's ``$row`` tag."""
         alias = [] if self.alias == DEFAULT_DB_ALIAS else [self.alias]
         return [self.model._meta.label, self.pk, *alias]
 
-    def unread(self) -> Model:
+    def deferred_instance(self) -> Model:
         """Return an instance with only its primary key. It skips ``__init__``, which may read fields."""
         row = self.model.__new__(self.model)
         row._state = ModelState()
         row._state.adding, row._state.db = False, self.alias
-        for field, part in zip(_key_fields(self.model), _parts(self.model, self.pk), strict=True):
+        for field, part in zip(_pk_fields(self.model), _pk_parts(self.model, self.pk), strict=True):
             vars(row)[field.attname] = field.to_python(part)
         return row
 
 
-def fetch(
+def fetch_instances(
     references: Iterable[Reference], *, may_be_gone: Callable[[Reference], bool] = lambda _: False
 ) -> dict[Reference, Model]:
     """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist.
@@ -84,45 +84,45 @@ def fetch(
     raises RowGone.
     """
     found: dict[Reference, Model] = {}
-    for model, alias, group in _grouped(references):
-        rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
-        by_key = {_key_of(row): row for row in rows.values()}
+    for model, alias, group in _group_by_model(references):
+        rows = model._base_manager.using(alias).in_bulk([each.deferred_instance().pk for each in group])
+        by_key = {_normalized_pk(row): row for row in rows.values()}
         for each in group:
             try:
                 found[each] = by_key[each.pk] if each.pk in by_key else _fetch_one(each, alias)
             except (RowGone, ObjectDoesNotExist):
                 if not may_be_gone(each):
                     raise
-                found[each] = _only_its_key(each, alias)
+                found[each] = _deleted_placeholder(each, alias)
     return found
 
 
-def missing(references: Iterable[Reference]) -> list[Reference]:
+def find_missing(references: Iterable[Reference]) -> list[Reference]:
     """Return the references whose rows no longer exist. Normally one query per model and database."""
     gone = []
-    for model, alias, group in _grouped(references):
+    for model, alias, group in _group_by_model(references):
         rows = model._base_manager.using(alias)
-        if rows.filter(pk__in=[each.unread().pk for each in group]).count() < len(group):
-            gone += [each for each in group if not rows.filter(pk=each.unread().pk).exists()]
+        if rows.filter(pk__in=[each.deferred_instance().pk for each in group]).count() < len(group):
+            gone += [each for each in group if not rows.filter(pk=each.deferred_instance().pk).exists()]
     return gone
 
 
-def _grouped(references: Iterable[Reference]) -> list[tuple[type[Model], str, list[Reference]]]:
+def _group_by_model(references: Iterable[Reference]) -> list[tuple[type[Model], str, list[Reference]]]:
     wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
     for reference in references:
         wanted[reference.model, reference.alias].append(reference)
     return [(model, alias or router.db_for_write(model), group) for (model, alias), group in wanted.items()]
 
 
-def _only_its_key(reference: Reference, alias: str) -> Model:
+def _deleted_placeholder(reference: Reference, alias: str) -> Model:
     def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
         raise RowGone(
-            f"{row._meta.label} with the primary key {shown(reference.pk)} was deleted after the job had "
+            f"{row._meta.label} with the primary key {short_repr(reference.pk)} was deleted after the job had "
             "begun its steps, and only its primary key is left. Let an earlier step return the fields that "
             "you need."
         )
 
-    row = reference._replace(alias=alias).unread()
+    row = reference._replace(alias=alias).deferred_instance()
     vars(row)["refresh_from_db"] = refresh_from_db  # Django calls this method to load a deferred field
     return row
 
@@ -130,30 +130,30 @@ def _only_its_key(reference: Reference, alias: str) -> Model:
 def _fetch_one(reference: Reference, alias: str) -> Model:
     """Fetch a row whose key may match only by the database's collation, as "abc" and "Abc" do on MySQL."""
     model, pk, _ = reference
-    row: Model | None = model._base_manager.using(alias).filter(pk=reference.unread().pk).first()
+    row: Model | None = model._base_manager.using(alias).filter(pk=reference.deferred_instance().pk).first()
     if row is not None:
         return row
-    text = f"{model._meta.label} with the primary key {shown(pk)} is not in the database {alias!r}."
+    text = f"{model._meta.label} with the primary key {short_repr(pk)} is not in the database {alias!r}."
     if conf.value("ALLOW_SEPARATE_TRANSACTION") and alias != conf.jobs_database():
         raise cast("Any", model).DoesNotExist(f"{text} Its transaction may not have committed yet.")
     raise RowGone(f"{text} If a missing row is normal for this job, write @job(discard_on=RowGone).")
 
 
-def owner_of(row: Model) -> str:
+def model_and_database(row: Model) -> str:
     """Return an instance's model and database, as in ``shop.Order@eu``; "" if its primary key is a UUID."""
     model: Any = row._meta.concrete_model
-    if isinstance(_key_of(row), UUID):
+    if isinstance(_normalized_pk(row), UUID):
         return ""
     # With multi-table inheritance, a child instance counts as the same row as its parent.
     while getattr(model._meta.pk.remote_field, "parent_link", False):
         model = model._meta.pk.related_model._meta.concrete_model
-    alias = alias_of(row)
+    alias = database_to_fetch_from(row)
     return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
 def write_alias_of(row: Model) -> str | None:
     """Return the database to which the routers write an instance, or None if that is uncertain."""
-    own, for_writes = alias_of(row), _ask_routers("db_for_write", row)
+    own, for_writes = database_to_fetch_from(row), _ask_routers("db_for_write", row)
     if for_writes is None:  # any other database could be a replica
         return own if own == DEFAULT_DB_ALIAS else None
     if own == for_writes:
@@ -165,7 +165,7 @@ def write_alias_of(row: Model) -> str | None:
         return None
     # If the routers read from the primary or its mirror, they don't explain the instance's database. The
     # caller may have loaded the instance from another tenant, with ``using()``.
-    is_unexplained = for_reads is not None and has_the_rows_of(for_reads, for_writes)
+    is_unexplained = for_reads is not None and is_alias_or_replica_of(for_reads, for_writes)
     involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
     return None if is_unexplained or involves_shard else for_writes
 
@@ -176,58 +176,58 @@ def _ask_routers(method: str, row: Model) -> str | None:
     return next(filter(None, (ask(row.__class__, instance=row) for ask in methods)), None)
 
 
-def spelled_key(row: Model) -> Any:
+def pk_for_job_key(row: Model) -> Any:
     """Return an instance's primary key for use in a job's key or lane. Custom key classes become strings.
 
     The value is derived from the stored form of the primary key, because a worker has only that form.
     """
-    stored = _key_of(row)
+    stored = _normalized_pk(row)
     if row._meta.is_composite_pk:
         return stored
     pk = row._meta.pk.to_python(stored)
     has_text = any(vars(base).keys() & {"__str__", "__repr__"} for base in type(pk).__mro__[:-1])
-    return str(pk) if _is_custom(pk) and has_text else stored
+    return str(pk) if _is_custom_pk_type(pk) and has_text else stored
 
 
-def _key_of(row: Model) -> Any:
+def _normalized_pk(row: Model) -> Any:
     """Return an instance's primary key in its field's own type: ``create(pk="7")`` leaves it a string."""
-    return _normal(row.__class__, row.pk)
+    return _normalize_pk(row.__class__, row.pk)
 
 
-def _key_fields(model: type[Model]) -> list[Any]:
+def _pk_fields(model: type[Model]) -> list[Any]:
     return list(model._meta.pk_fields)
 
 
-def _parts(model: type[Model], pk: Any) -> tuple[Any, ...]:
+def _pk_parts(model: type[Model], pk: Any) -> tuple[Any, ...]:
     return tuple(pk) if model._meta.is_composite_pk and isinstance(pk, tuple | list) else (pk,)
 
 
-def _normal(model: type[Model], pk: Any) -> Any:
+def _normalize_pk(model: type[Model], pk: Any) -> Any:
     try:
-        pairs = zip(_key_fields(model), _parts(model, pk), strict=True)
-        parts = tuple(_normal_part(field, part) for field, part in pairs)
+        pairs = zip(_pk_fields(model), _pk_parts(model, pk), strict=True)
+        parts = tuple(_normalize_pk_part(field, part) for field, part in pairs)
     except (OverflowError, TypeError, ValidationError, ValueError):
         raise ValueError(f"Primary key that does not fit {model._meta.label}") from None
     return parts if model._meta.is_composite_pk else parts[0]
 
 
-def _is_custom(part: Any) -> bool:
+def _is_custom_pk_type(part: Any) -> bool:
     """Whether a part of a primary key is of a custom field's own class."""
     return not isinstance(part, str | int | float) and scalar_of(type(part)) is None
 
 
-def _normal_part(field: Any, part: Any) -> Any:
+def _normalize_pk_part(field: Any, part: Any) -> Any:
     value = field.to_python(part)
-    if _is_custom(value):
+    if _is_custom_pk_type(value):
         value = field.get_prep_value(value)
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return value.astimezone(UTC)  # in local time, both passes of a repeated DST hour compare equal
     if isinstance(value, memoryview):
         return bytes(value)
-    return as_stored(value) if isinstance(value, str | int | float) else value
+    return to_base_type(value) if isinstance(value, str | int | float) else value
 
 
-def alias_of(row: Model) -> str:
+def database_to_fetch_from(row: Model) -> str:
     """Return the database from which a worker will fetch an instance.
 
     It is decided at the enqueue, because routers may depend on the request's tenant. A replica may lag, so
@@ -235,7 +235,7 @@ def alias_of(row: Model) -> str:
     instance's database could be either a replica or a separate database that allows relations.
     """
     own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
-    if own is None or own == for_writes or has_the_rows_of(own, for_writes):
+    if own is None or own == for_writes or is_alias_or_replica_of(own, for_writes):
         return for_writes
     twin = copy(row)
     twin._state.db = for_writes

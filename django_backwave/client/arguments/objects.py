@@ -15,7 +15,7 @@ from operator import or_
 from typing import Any
 
 from django_backwave.client.arguments import attributes
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 
 #: A function that returns a field's default, or None if the field is required.
 type Default = Callable[[], Any] | None
@@ -44,13 +44,13 @@ def passes_as_json(kind: type) -> bool:
     return issubclass(kind, str | int | float | bytes | Mapping | Sequence)
 
 
-def member_content(member: Enum) -> str:
+def encode_member(member: Enum) -> str:
     """Return a member's name, or flags as ``READ|WRITE``. Values are not used: ``auto()`` can shift them."""
     kind = type(member)
     if isinstance(member, Flag):
         return _flag_names(member)
     if kind.__members__.get(member._name_) is not member:
-        raise TypeError(f"Value that is no member of {kind.__qualname__} ({shown(member)})")
+        raise TypeError(f"Value that is no member of {kind.__qualname__} ({short_repr(member)})")
     return member._name_
 
 
@@ -62,49 +62,56 @@ def _flag_names(flags: Flag) -> str:
             names.append(name)
             bits |= each.value
     if bits != flags.value:
-        raise TypeError(f"Flags with bits that have no name ({shown(flags)}; name them, or pass the value)")
+        raise TypeError(
+            f"Flags with bits that have no name ({short_repr(flags)}; name them, or pass the value)"
+        )
     return "|".join(sorted(names))
 
 
-def member_of(kind: type[Enum], content: str) -> Enum:
+def decode_member(kind: type[Enum], content: str) -> Enum:
     """Return the enum member or flags with a stored name. Raises LookupError."""
     if issubclass(kind, Flag):
-        return reduce(or_, (_member(kind, name) for name in content.split("|") if content), kind(0))
-    return _member(kind, content)
+        return reduce(or_, (_member_by_name(kind, name) for name in content.split("|") if content), kind(0))
+    return _member_by_name(kind, content)
 
 
-def _member[E: Enum](kind: type[E], name: str) -> E:
+def _member_by_name[E: Enum](kind: type[E], name: str) -> E:
     if name not in kind.__members__:
-        raise LookupError(f"{kind.__qualname__} has no member {shown(name)}")
+        raise LookupError(f"{kind.__qualname__} has no member {short_repr(name)}")
     return kind.__members__[name]
 
 
-def names_of(kind: Any) -> list[str]:
+def field_names(kind: Any) -> list[str]:
     """Return the field names of a dataclass, named tuple or pydantic model."""
     if is_pydantic(kind):
         return list(kind.model_fields)
     return list(kind._fields) if is_named_tuple(kind) else [field.name for field in dataclasses.fields(kind)]
 
 
-def fields_of(kind: Any) -> dict[str, Default]:
+def field_defaults(kind: Any) -> dict[str, Default]:
     """Return the fields of a dataclass, named tuple or pydantic model, with their default factories."""
     if is_pydantic(kind):
-        return {name: _plain_default(field, kind.model_config) for name, field in kind.model_fields.items()}
+        return {
+            name: _default_without_validation(field, kind.model_config)
+            for name, field in kind.model_fields.items()
+        }
     if is_named_tuple(kind):
         given = kind._field_defaults
         return {name: partial(given.get, name) if name in given else None for name in kind._fields}
     return {field.name: _dataclass_default(kind, field) for field in dataclasses.fields(kind)}
 
 
-def _plain_default(field: Any, config: Mapping[str, Any]) -> Default:
+def _default_without_validation(field: Any, config: Mapping[str, Any]) -> Default:
     """Return a pydantic field's default factory, or None if the default needs validation or other fields."""
     is_validated = (
         config.get("validate_default") if field.validate_default is None else field.validate_default
     )
-    return None if is_validated or _takes_data(field.default_factory) else _pydantic_default(field)
+    return (
+        None if is_validated or _has_required_parameter(field.default_factory) else _pydantic_default(field)
+    )
 
 
-def _takes_data(factory: Any) -> bool:
+def _has_required_parameter(factory: Any) -> bool:
     try:
         parameters = list(inspect.signature(factory).parameters.values())
     except (TypeError, ValueError):  # None, or a built-in class
@@ -123,25 +130,25 @@ def _pydantic_default(field: Any) -> Default:
 def _dataclass_default(kind: type, field: dataclasses.Field[Any]) -> Default:
     described = getattr(kind, "__pydantic_fields__", {}).get(field.name, field.default)
     if type(described).__module__ == "pydantic.fields":
-        return _plain_default(described, getattr(kind, "__pydantic_config__", {}))
+        return _default_without_validation(described, getattr(kind, "__pydantic_config__", {}))
     if field.default is not dataclasses.MISSING:
         return lambda: field.default
     return None if field.default_factory is dataclasses.MISSING else field.default_factory
 
 
-def state_of(value: Any) -> list[Any]:
+def get_object_state(value: Any) -> list[Any]:
     """Return an object's state, as arguments for ``build_object``. Raises TypeError if data would be lost."""
     kind = type(value)
-    state: list[Any] = [_fields_in(value)]
+    state: list[Any] = [_read_fields(value)]
     if is_pydantic(kind):
         state += [sorted(value.model_fields_set), value.__pydantic_private__ or {}, value.model_extra or {}]
-    built(kind, *state)  # fail at the enqueue if a worker could not rebuild the object
+    build_object(kind, *state)  # fail at the enqueue if a worker could not rebuild the object
     return state
 
 
-def _fields_in(value: Any) -> dict[str, Any]:
+def _read_fields(value: Any) -> dict[str, Any]:
     kind = type(value)
-    names, held = names_of(kind), attributes.held_by(value)
+    names, held = field_names(kind), attributes.raw_attributes(value)
     if is_named_tuple(kind):
         held |= zip(names, tuple.__iter__(value), strict=True)
     if unset := [name for name in names if not hasattr(value, name)]:
@@ -151,8 +158,10 @@ def _fields_in(value: Any) -> dict[str, Any]:
         # Refuse a field that a descriptor converts or stores elsewhere. A field that the instance lacks and
         # that has no descriptor is fine: its value is a default on the class.
         if held[name] is not each if name in held else attributes.has_descriptor(kind, name):
-            raise _converted(kind, name)
-    if more := [name for name in held if name not in fields and not attributes.is_incidental(kind, name)]:
+            raise _converted_field_error(kind, name)
+    if more := [
+        name for name in held if name not in fields and not attributes.is_cached_or_dunder(kind, name)
+    ]:
         raise TypeError(
             f"{kind.__qualname__} with attributes that are no fields ({', '.join(sorted(more))}; make them "
             "fields, for example with field(init=False), or cached properties)"
@@ -160,14 +169,14 @@ def _fields_in(value: Any) -> dict[str, Any]:
     return fields
 
 
-def _converted(kind: type, name: str) -> TypeError:
+def _converted_field_error(kind: type, name: str) -> TypeError:
     return TypeError(
         f"{kind.__qualname__} whose field {name!r} is converted when read, or kept elsewhere (make it a "
         "plain field, and give the property or descriptor another name)"
     )
 
 
-def _blank(kind: type) -> Any:
+def _new_without_init(kind: type) -> Any:
     try:
         return object.__new__(kind)
     except TypeError:
@@ -177,33 +186,33 @@ def _blank(kind: type) -> Any:
         ) from None
 
 
-def built(kind: Any, fields: dict[str, Any], *more: Any) -> Any:
+def build_object(kind: Any, fields: dict[str, Any], *more: Any) -> Any:
     """Rebuild an object from its stored state. A field added to the class since then gets its default."""
     if more and not is_pydantic(kind):
         raise TypeError(f"{kind.__qualname__} is no pydantic model")
-    values = _completed(kind, fields)
+    values = _fill_defaults(kind, fields)
     if is_pydantic(kind):
-        value = _built_model(kind, values, *more)
+        value = _build_pydantic_model(kind, values, *more)
         _expect_no_field_in_extra(kind, value.model_extra or {}, values.keys() - fields.keys())
     elif is_named_tuple(kind):
         value = tuple.__new__(kind, values.values())
     else:
-        value = _built_dataclass(kind, values, stored=fields)
+        value = _build_dataclass(kind, values, stored=fields)
     for name, each in fields.items():
         if getattr(value, name, dataclasses.MISSING) is not each:
-            raise _converted(kind, name)
+            raise _converted_field_error(kind, name)
     return value
 
 
-def _completed(kind: type, fields: dict[str, Any]) -> dict[str, Any]:
-    names = names_of(kind)
+def _fill_defaults(kind: type, fields: dict[str, Any]) -> dict[str, Any]:
+    names = field_names(kind)
     if gone := fields.keys() - names:
-        raise TypeError(f"{kind.__qualname__} has no field {shown(min(gone))}")
+        raise TypeError(f"{kind.__qualname__} has no field {short_repr(min(gone))}")
     return {name: fields[name] if name in fields else _default_of(kind, name) for name in names}
 
 
 def _default_of(kind: type, name: str) -> Any:
-    if (default := fields_of(kind)[name]) is None:
+    if (default := field_defaults(kind)[name]) is None:
         raise TypeError(
             f"the field {name!r} of {kind.__qualname__} is not stored, and has no default, or one that "
             "needs validation or other fields"
@@ -211,24 +220,24 @@ def _default_of(kind: type, name: str) -> Any:
     return default()
 
 
-def _built_dataclass(kind: Any, values: dict[str, Any], *, stored: dict[str, Any]) -> Any:
-    value = _blank(kind)
+def _build_dataclass(kind: Any, values: dict[str, Any], *, stored: dict[str, Any]) -> Any:
+    value = _new_without_init(kind)
     is_guarded = kind.__dataclass_params__.frozen or hasattr(kind, "__pydantic_fields__")
     assign = object.__setattr__ if is_guarded else setattr
     for name, each in values.items():
         # A new field's default has not been through its setter yet, so it is assigned as in __init__.
-        (attributes.put if name in stored else assign)(value, name, each)
+        (attributes.set_raw_attribute if name in stored else assign)(value, name, each)
     return value
 
 
-def _built_model(kind: Any, values: dict[str, Any], given: Any, private: Any, extra: Any) -> Any:
+def _build_pydantic_model(kind: Any, values: dict[str, Any], given: Any, private: Any, extra: Any) -> Any:
     """Build a pydantic model as unpickling does. ``model_construct`` would run ``model_post_init``."""
     if (type(given), type(private), type(extra)) != (list, dict, dict) or set(map(type, given)) - {str}:
         raise TypeError(f"the state of {kind.__qualname__} is damaged")
     allows_extra = kind.model_config.get("extra") == "allow"
     if extra and not allows_extra:
-        raise TypeError(f"{kind.__qualname__} allows no extra value such as {shown(min(extra))}")
-    value, private = kind.__new__(kind), _private(kind, private)
+        raise TypeError(f"{kind.__qualname__} allows no extra value such as {short_repr(min(extra))}")
+    value, private = kind.__new__(kind), _build_private_attributes(kind, private)
     value.__setstate__(
         {
             "__dict__": dict(values),
@@ -251,9 +260,9 @@ def _expect_no_field_in_extra(kind: Any, extra: dict[str, Any], new: set[str]) -
             raise TypeError(f"the field {name!r} of {kind.__qualname__} is stored as an extra value")
 
 
-def _private(kind: Any, stored: dict[str, Any]) -> dict[str, Any] | None:
+def _build_private_attributes(kind: Any, stored: dict[str, Any]) -> dict[str, Any] | None:
     known = kind.__private_attributes__
     if gone := stored.keys() - known.keys():
-        raise TypeError(f"{kind.__qualname__} has no private attribute {shown(min(gone))}")
+        raise TypeError(f"{kind.__qualname__} has no private attribute {short_repr(min(gone))}")
     defaults = {name: _pydantic_default(each) for name, each in known.items() if name not in stored}
     return stored | {name: default() for name, default in defaults.items() if default} if known else None

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo, available_timezones
 
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 
 #: A fixed context. The thread's context could change a Decimal's string, or parse an invalid one as NaN.
-_DECIMALS = Context(capitals=1)
+_DECIMAL_CONTEXT = Context(capitals=1)
 
 _zone_names = cache(available_timezones)
 
@@ -34,30 +34,30 @@ class Scalar(NamedTuple):
         raise ValueError("its content is damaged, or names a time zone that is unknown here")
 
 
-def _write_clock(value: datetime | time) -> Any:
+def _encode_datetime_or_time(value: datetime | time) -> Any:
     """Return the ISO 8601 string, in a list with the zone's name and ``fold`` if the value has either.
 
     An offset is not enough for a ZoneInfo: adding a day across a DST change would give the wrong time.
     """
     zone, name = value.tzinfo, None
-    if type(zone) is ZoneInfo and _is_known(zone.key):
+    if type(zone) is ZoneInfo and _is_installed_zone(zone.key):
         value, name = value.replace(tzinfo=None), zone.key
     elif type(zone) is timezone:
         name = zone.tzname(None) if repr(zone) != repr(timezone(zone.utcoffset(None))) else None
-    elif zone is not None and not _is_fixed(zone, value):
+    elif zone is not None and not _is_fixed_offset(zone, value):
         raise TypeError(
-            f"Unsupported time zone ({shown(zone)}; its rules can't be stored: convert the value with "
+            f"Unsupported time zone ({short_repr(zone)}; its rules can't be stored: convert the value with "
             'astimezone(ZoneInfo("Europe/Berlin")) or astimezone(UTC))'
         )
     return value.isoformat() if name is None and not value.fold else [value.isoformat(), name, value.fold]
 
 
-def _is_known(key: str | None) -> bool:
+def _is_installed_zone(key: str | None) -> bool:
     """Whether a time zone is installed. Needed because ZoneInfo uses any key as a file or package path."""
     return key is not None and key.removeprefix("posix/").removeprefix("right/") in _zone_names()
 
 
-def _is_fixed(zone: tzinfo, value: datetime | time) -> bool:
+def _is_fixed_offset(zone: tzinfo, value: datetime | time) -> bool:
     """Whether another library's tzinfo is a fixed offset, such as pytz.utc or one that pydantic parsed."""
     try:
         seasons = [datetime(2026, month, 1, tzinfo=zone).utcoffset() for month in (1, 7)]
@@ -67,33 +67,39 @@ def _is_fixed(zone: tzinfo, value: datetime | time) -> bool:
     return len(offsets) == 1 and None not in offsets
 
 
-def _parse_clock(kind: type[datetime | time], content: Any) -> datetime | time:
+def _parse_datetime_or_time(kind: type[datetime | time], content: Any) -> datetime | time:
     text, name, fold = (content, None, 0) if isinstance(content, str) else content
     value = kind.fromisoformat(text).replace(fold=fold)
     if name is None:
         return value
     if (offset := value.utcoffset()) is not None:
         return value.replace(tzinfo=timezone(offset, name))
-    if not _is_known(name):
+    if not _is_installed_zone(name):
         raise LookupError(name)
     return value.replace(tzinfo=ZoneInfo(name))
 
 
 _DATE = Scalar("$date", lambda value: value.isoformat(), date.fromisoformat)
-_DATETIME = Scalar("$datetime", _write_clock, lambda content: _parse_clock(datetime, content))
+_DATETIME = Scalar(
+    "$datetime", _encode_datetime_or_time, lambda content: _parse_datetime_or_time(datetime, content)
+)
 
 #: Keyed by the class's dotted path, because freezegun replaces the classes themselves in every module.
 _BY_PATH = {
     "builtins.bytes": Scalar("$bytes", lambda value: b64encode(value).decode(), b64decode),
     "datetime.date": _DATE,
     "datetime.datetime": _DATETIME,
-    "datetime.time": Scalar("$time", _write_clock, lambda content: _parse_clock(time, content)),
+    "datetime.time": Scalar(
+        "$time", _encode_datetime_or_time, lambda content: _parse_datetime_or_time(time, content)
+    ),
     "datetime.timedelta": Scalar(
         "$timedelta",
         lambda value: [value.days, value.seconds, value.microseconds],
         lambda content: timedelta(*content),
     ),
-    "decimal.Decimal": Scalar("$decimal", _DECIMALS.to_sci_string, lambda text: Decimal(text, _DECIMALS)),
+    "decimal.Decimal": Scalar(
+        "$decimal", _DECIMAL_CONTEXT.to_sci_string, lambda text: Decimal(text, _DECIMAL_CONTEXT)
+    ),
     "freezegun.api.FakeDate": _DATE,
     "freezegun.api.FakeDatetime": _DATETIME,
     "uuid.UUID": Scalar("$uuid", str, UUID),

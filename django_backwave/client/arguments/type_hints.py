@@ -22,7 +22,7 @@ class Hint(NamedTuple):
         return str(getattr(self.value, "__forward_module__", None) or getattr(self.owner, "__module__", ""))
 
 
-class Unresolved(NamedTuple):
+class UnresolvedName(NamedTuple):
     """A dotted name in an annotation that its module doesn't have at run time."""
 
     module: str
@@ -47,20 +47,20 @@ else:
     _annotations = inspect.get_annotations
 
 
-def parts_of(hint: Hint) -> Iterator[Hint | Unresolved]:
+def split_hint(hint: Hint) -> Iterator[Hint | UnresolvedName]:
     """Yield what a hint is made of: ``list[Address]`` gives ``list`` and ``Address``."""
     value = hint.value
     text = value.__forward_arg__ if isinstance(value, typing.ForwardRef) else value
     if isinstance(text, str) and not isinstance(text, Enum):
         with suppress(SyntaxError, ValueError):  # a string annotation need not be valid Python
-            yield from _evaluated(ast.parse(text.strip().removeprefix("*"), mode="eval").body, hint)
+            yield from _evaluate_node(ast.parse(text.strip().removeprefix("*"), mode="eval").body, hint)
         return
     owner = value if isinstance(value, typing.TypeAliasType) else hint.owner
     with suppress(Exception):  # type aliases and TypeVar bounds are evaluated lazily, and may raise here
-        yield from (Hint(part, owner) for part in _inner(value))
+        yield from (Hint(part, owner) for part in _inner_types(value))
 
 
-def _inner(value: Any) -> list[Any]:
+def _inner_types(value: Any) -> list[Any]:
     origin, arguments = typing.get_origin(value), typing.get_args(value)
     if origin is typing.Literal:
         return [type(each) for each in arguments]
@@ -75,16 +75,16 @@ def _inner(value: Any) -> list[Any]:
     return [type(value)] if isinstance(value, Enum) else []
 
 
-def _evaluated(node: ast.expr, hint: Hint) -> Iterator[Hint | Unresolved]:
+def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName]:
     """Yield an expression's value or, if it fails, its parts: ``Address`` of an unknown ``Seq[Address]``."""
     try:
         value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never a row's text
     except Exception:
         if isinstance(node, ast.Name | ast.Attribute):
-            yield Unresolved(hint.module, ast.unparse(node))
+            yield UnresolvedName(hint.module, ast.unparse(node))
         else:
             for part in _operands(node):
-                yield from _evaluated(part, hint)
+                yield from _evaluate_node(part, hint)
     else:
         yield Hint(value, hint.owner)
 

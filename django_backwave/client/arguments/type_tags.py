@@ -41,15 +41,15 @@ class Call(NamedTuple):
     def stored(self) -> dict[str, Any]:
         """Return the call as the JSON of a payload."""
         if self.typed:
-            return {"args": escaped(self.args), "kwargs": [TYPED, escaped(self.kwargs)]}
+            return {"args": escape_tags(self.args), "kwargs": [TYPED, escape_tags(self.kwargs)]}
         return {"args": self.args, "kwargs": self.kwargs}
 
 
-def call_in(payload: str) -> Call:
+def parse_payload(payload: str) -> Call:
     """Parse a payload's JSON into a call. Raises ValueError or RecursionError if it is malformed."""
     stored = decode_json(payload)
     if type(stored) is dict:
-        read = read_call(stored) if (typed := is_typed(stored)) else stored
+        read = unescape_call(stored) if (typed := is_typed(stored)) else stored
         args, kwargs = read.get("args"), read.get("kwargs")
         if type(args) is list and type(kwargs) is dict:
             return Call(args, kwargs, typed)
@@ -62,12 +62,15 @@ def is_typed(stored: Any) -> bool:
     return type(kwargs) is list and len(kwargs) == 2 and kwargs[0] == TYPED
 
 
-def read_call(stored: Any) -> Any:
+def unescape_call(stored: Any) -> Any:
     """Return the JSON of a payload with a dict for ``kwargs``, and its tags as ``Tagged``."""
     if not is_typed(stored):
         return stored
     try:
-        return stored | {"args": unescaped(stored.get("args")), "kwargs": unescaped(stored["kwargs"][1])}
+        return stored | {
+            "args": unescape_tags(stored.get("args")),
+            "kwargs": unescape_tags(stored["kwargs"][1]),
+        }
     except RecursionError:  # no enqueue nests this deeply; left undecoded, the payload is rejected later
         return stored
 
@@ -87,24 +90,24 @@ def has_tags(value: Any) -> bool:
     return False
 
 
-def escaped(value: Any) -> Any:
+def escape_tags(value: Any) -> Any:
     """Return JSON in which tags are plain dicts, and dicts that look like tags are wrapped."""
     if isinstance(value, list):
-        return [escaped(each) for each in value]
+        return [escape_tags(each) for each in value]
     if not isinstance(value, dict):
         return value
-    plain = {key: escaped(each) for key, each in value.items()}
+    plain = {key: escape_tags(each) for key, each in value.items()}
     return {DICT: plain} if type(value) is not Tagged and _looks_tagged(value) else plain
 
 
-def unescaped(value: Any) -> Any:
+def unescape_tags(value: Any) -> Any:
     """Reverse ``escape_tags``: turn type tags into ``Tagged``, and unwrap the user's dicts."""
     if type(value) is list:
-        return [unescaped(each) for each in value]
+        return [unescape_tags(each) for each in value]
     if type(value) is not dict:
         return value
     wraps = len(value) == 1 and type(value.get(DICT)) is dict
-    items = {key: unescaped(each) for key, each in (value[DICT] if wraps else value).items()}
+    items = {key: unescape_tags(each) for key, each in (value[DICT] if wraps else value).items()}
     return Tagged(items) if not wraps and _looks_tagged(value) else items
 
 

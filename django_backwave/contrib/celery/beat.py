@@ -6,10 +6,10 @@ from typing import Any
 from celery import schedules
 from celery.beat import Scheduler
 
-from django_backwave.client.builtin_jobs import builtin
+from django_backwave.client.builtin_jobs import builtin_job
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import project
-from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH
+from django_backwave.core.bounds import MAX_PRIORITY, SCHEDULE_NAME_LENGTH
 from django_backwave.core.celery import BEAT_JOB, SENDER_OPTION
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.declared import schedule
@@ -18,17 +18,17 @@ from django_backwave.features.schedules.declared import schedule
 refused: dict[str, str] = {}
 
 
-def _scheduler() -> Any:
+def _make_scheduler() -> Any:
     """Return a scheduler with the app's entries, and with Celery's default entry for expired results."""
     scheduler = Scheduler(project.app(), schedule={})
     scheduler.install_default_entries(scheduler.schedule)
     return scheduler
 
 
-@builtin(BEAT_JOB, "celery", atomic=True, priority=HIGHEST)
+@builtin_job(BEAT_JOB, "celery", atomic=True, priority=MAX_PRIORITY)
 def send(context: JobContext, name: str) -> None:
     """Send the task of a beat entry. This job is atomic, so each occurrence sends exactly one task."""
-    scheduler = _scheduler()
+    scheduler = _make_scheduler()
     entry = scheduler.schedule[name]
     # With this option the schedule can find its task, and show the task's outcome.
     # The option "headers" would collide with the headers of the task's route or class.
@@ -36,7 +36,7 @@ def send(context: JobContext, name: str) -> None:
     scheduler.apply_async(entry, advance=False)
 
 
-def _when(given: Any) -> str | timedelta:
+def _to_cron_or_interval(given: Any) -> str | timedelta:
     if type(given) is schedules.schedule:
         every: timedelta = given.run_every
         return every
@@ -54,17 +54,17 @@ def _when(given: Any) -> str | timedelta:
     return " ".join(texts)
 
 
-def _declare() -> None:
-    for name, entry in _scheduler().schedule.items():
+def _declare_schedules() -> None:
+    for name, entry in _make_scheduler().schedule.items():
         try:
-            when = _when(entry.schedule)
+            when = _to_cron_or_interval(entry.schedule)
             zone = str(project.app().timezone) if isinstance(when, str) else None
             # Run the schedule's job in the task's queue, because some worker must serve that queue anyway.
-            queue = project.queue_of(entry.task, entry.args, entry.kwargs, entry.options)
+            queue = project.routed_queue_of(entry.task, entry.args, entry.kwargs, entry.options)
             job = send.with_checked(queue_name=queue)
             schedule(job, when, tz=zone, args=[name], name=str(name)[:SCHEDULE_NAME_LENGTH].strip())
         except InvalidJob as error:
             refused[name] = str(error)
 
 
-_declare()
+_declare_schedules()

@@ -25,18 +25,18 @@ from django_backwave.store.database.errors import is_outage
 from django_backwave.store.database.open_transactions import needs_commit
 
 #: Seconds to wait before each retry of a write outside a transaction.
-PAUSES = (0.0, 0.2, 0.4)
+RETRY_DELAYS = (0.0, 0.2, 0.4)
 
 #: Seconds after which the idle sender thread closes its connections, so tests can drop their database.
-IDLE_FOR = 2.0
+IDLE_SECONDS = 2.0
 
 #: PostgreSQL's status code for a transaction that has failed.
-_IN_ERROR = 3
+_TRANSACTION_IN_ERROR = 3
 
-type Write = Callable[[], JobResult | None]
+type InsertFunction = Callable[[], JobResult | None]
 
 
-class _Sender(threading.Thread):
+class _SenderThread(threading.Thread):
     """A thread with its own database connections, for callers that can't use their own."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class _Sender(threading.Thread):
     def run(self) -> None:
         while True:
             try:
-                future, function = self.calls.get(timeout=IDLE_FOR)
+                future, function = self.calls.get(timeout=IDLE_SECONDS)
             except Empty:
                 connections.close_all()
                 future, function = self.calls.get()
@@ -64,13 +64,13 @@ class _Sender(threading.Thread):
 
 
 #: Keyed by process id, because a fork doesn't inherit threads.
-_senders: dict[int, _Sender] = {}
+_senders: dict[int, _SenderThread] = {}
 
 
-def by_sender[Result](function: Callable[[], Result]) -> Result:
+def call_in_sender_thread[Result](function: Callable[[], Result]) -> Result:
     """Call a function in this process's sender thread, and wait for its result."""
     if (sender := _senders.get(os.getpid())) is None:
-        new = _Sender()
+        new = _SenderThread()
         if (sender := _senders.setdefault(os.getpid(), new)) is new:
             new.start()
     if threading.current_thread() is sender:
@@ -80,31 +80,33 @@ def by_sender[Result](function: Callable[[], Result]) -> Result:
     return future.result()
 
 
-def outside_the_loop[Result](function: Callable[[], Result]) -> Result:
+def call_outside_event_loop[Result](function: Callable[[], Result]) -> Result:
     """Call a function that queries the database, in the sender thread if an event loop is running here."""
-    return function() if asyncio._get_running_loop() is None else by_sender(function)
+    return function() if asyncio._get_running_loop() is None else call_in_sender_thread(function)
 
 
-def write(insert: Write, *, using: str, detached: bool = False) -> JobResult | None:
+def write_job(insert: InsertFunction, *, using: str, detached: bool = False) -> JobResult | None:
     """Write a job in the caller's transaction if there is a usable one, and otherwise commit immediately."""
-    insert_now = partial(_repeating, insert, using)
+    insert_now = partial(_insert_with_retries, insert, using)
     if asyncio._get_running_loop() is not None:
-        return by_sender(insert_now)
+        return call_in_sender_thread(insert_now)
     connection = connections[using]
     pending = needs_commit(connection)
     # Don't open a connection in this thread: a server that forks later would share it with all its children.
-    unfit = (detached or _is_broken(connection)) if pending else connection.connection is None
+    unfit = (detached or _is_transaction_broken(connection)) if pending else connection.connection is None
     if unfit and connection.vendor != "sqlite":  # on SQLite, a second connection would wait for the caller
-        return by_sender(insert_now)
-    return _at_home(insert, using) if pending else insert_now()
+        return call_in_sender_thread(insert_now)
+    return _insert_in_this_thread(insert, using) if pending else insert_now()
 
 
-def _is_broken(connection: Any) -> bool:
+def _is_transaction_broken(connection: Any) -> bool:
     status = getattr(getattr(connection.connection, "info", None), "transaction_status", None)
-    return bool(connection.needs_rollback or connection.closed_in_transaction or status == _IN_ERROR)
+    return bool(
+        connection.needs_rollback or connection.closed_in_transaction or status == _TRANSACTION_IN_ERROR
+    )
 
 
-def _at_home(insert: Write, using: str) -> JobResult | None:
+def _insert_in_this_thread(insert: InsertFunction, using: str) -> JobResult | None:
     try:
         return insert()
     except ForeignTransaction:  # Celery never promised to join a transaction on another database
@@ -112,12 +114,12 @@ def _at_home(insert: Write, using: str) -> JobResult | None:
             return insert()
 
 
-def _repeating(insert: Write, using: str) -> JobResult | None:
+def _insert_with_retries(insert: InsertFunction, using: str) -> JobResult | None:
     """Insert, and retry after an outage, as Celery does with a broker. kombu retries no Django error."""
-    pauses = iter(PAUSES)
+    pauses = iter(RETRY_DELAYS)
     while True:
         try:
-            return _at_home(insert, using)
+            return _insert_in_this_thread(insert, using)
         except (EnqueueOutcomeUnknown, Error) as error:
             if isinstance(error, EnqueueOutcomeUnknown):
                 # Repeat the same enqueue, which gives one job whether or not the first write committed.

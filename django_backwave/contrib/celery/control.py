@@ -23,15 +23,15 @@ from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project, silent_workers
 from django_backwave.contrib.celery import revoke as revoking
-from django_backwave.contrib.celery.messages import Message, tag_of
+from django_backwave.contrib.celery.messages import Message, task_id_tag
 from django_backwave.core import celery
 from django_backwave.core.states import PENDING, UNFINISHED, JobState
-from django_backwave.core.user_input import SHORT_ID
+from django_backwave.core.user_input import SHORT_ID_LENGTH
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
-from django_backwave.store.database.transactions import will_write
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.transactions import take_sqlite_write_lock
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.operate import actions
 from django_backwave.store.reads.lookups import live_workers
 from django_backwave.store.running import celery_marks as store
@@ -39,9 +39,9 @@ from django_backwave.store.running import celery_marks as store
 logger = get_logger("celery")
 
 #: The number of jobs per transaction in a purge, and of tasks per batch in a revoke.
-BATCH = 500
+BATCH_SIZE = 500
 
-_RUSAGE = (
+_RUSAGE_KEYS = (
     *("utime", "stime", "maxrss", "ixrss", "idrss", "isrss", "minflt", "majflt", "nswap", "inblock"),
     *("oublock", "msgsnd", "msgrcv", "nsignals", "nvcsw", "nivcsw"),
 )
@@ -51,20 +51,22 @@ class NotSupported(Exception):
     """A feature of Celery that the broker backwave:// does not have."""
 
 
-def _jobs() -> QuerySet[Job]:
+def _celery_jobs() -> QuerySet[Job]:
     return Job.objects.using(jobs_database()).filter(schema=celery.SCHEMA)
 
 
-def _due(queue: str) -> QuerySet[Job]:
-    return _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(jobs_database()))
+def _due_jobs(queue: str) -> QuerySet[Job]:
+    return _celery_jobs().filter(
+        queue=queue, state__in=PENDING, due_at__lte=clock.statement_time(jobs_database())
+    )
 
 
-def _everywhere[Result](function: Callable[[], Result]) -> list[Result]:
+def _call_on_each_shard[Result](function: Callable[[], Result]) -> list[Result]:
     """Call a function once per shard. If a shard is unreachable, raise its error after trying the others."""
     found, errors = [], []
-    for alias in placement.searched():
+    for alias in placement.databases_to_search():
         try:
-            with shards.in_database(alias), unless_silent(alias):
+            with shards.in_database(alias), fail_if_unresponsive(alias):
                 found.append(function())
         except (DatabaseError, InterfaceError) as error:
             errors.append(error)
@@ -73,18 +75,18 @@ def _everywhere[Result](function: Callable[[], Result]) -> list[Result]:
     return found
 
 
-def size(queue: str) -> int:
+def count_due_tasks(queue: str) -> int:
     """Return how many tasks of a queue are due."""
-    return sum(_everywhere(partial(_size, queue)))
+    return sum(_call_on_each_shard(partial(_count_due_in_shard, queue)))
 
 
-def _size(queue: str) -> int:
+def _count_due_in_shard(queue: str) -> int:
     if Job._meta.db_table not in connections[jobs_database()].introspection.table_names():
         return 0  # a project's own system check may ask before the first migrate
-    return _due(queue).count()
+    return _due_jobs(queue).count()
 
 
-def listed(queue: str) -> list[bytes]:
+def list_due_messages(queue: str) -> list[bytes]:
     """Return a queue's due tasks in the format of Celery's Redis list, the newest first."""
     stored = (
         {
@@ -93,23 +95,23 @@ def listed(queue: str) -> list[bytes]:
             "headers": each.headers,
             "properties": each.properties | {"body_encoding": "base64"},
         }
-        for due in _everywhere(lambda: _due(queue).order_by("-pk"))
-        for each in map(Message.of_row, due.iterator())
+        for due in _call_on_each_shard(lambda: _due_jobs(queue).order_by("-pk"))
+        for each in map(Message.from_job, due.iterator())
     )
     return [json.dumps(each).encode() for each in stored]
 
 
 def purge(queue: str) -> int:
     """Cancel the tasks that wait in a queue, and return their number."""
-    return sum(_everywhere(partial(_purge, queue)))
+    return sum(_call_on_each_shard(partial(_purge_in_shard, queue)))
 
 
-def _purge(queue: str) -> int:
-    will_write(jobs_database())
-    jobs = _jobs().filter(queue=queue, state__in=PENDING)
-    is_delayed = Q(due_at__gt=clock.statement(jobs_database()))
+def _purge_in_shard(queue: str) -> int:
+    take_sqlite_write_lock(jobs_database())
+    jobs = _celery_jobs().filter(queue=queue, state__in=PENDING)
+    is_delayed = Q(due_at__gt=clock.statement_time(jobs_database()))
     waiting = dict(jobs.annotate(is_delayed=is_delayed).values_list("pk", "is_delayed"))
-    for ids in batched(waiting, BATCH):
+    for ids in batched(waiting, BATCH_SIZE):
         revoking.revoke(ids, actor="celery purge", using=jobs_database())
     if delayed := sum(waiting.values()):
         logger.warning(
@@ -127,22 +129,22 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         raise NotSupported(
             f"backwave:// terminates a task by a kill, and can't send it {signal}. Leave it out."
         )
-    for task_ids in batched(maybe_list(task_id) or (), BATCH):
-        unknown = _everywhere(partial(_revoke, task_ids, terminate=terminate))
+    for task_ids in batched(maybe_list(task_id) or (), BATCH_SIZE):
+        unknown = _call_on_each_shard(partial(_revoke_in_shard, task_ids, terminate=terminate))
         for each in task_ids:
             if all(each in unknown_in_shard for unknown_in_shard in unknown):
                 _revoke_without_job(each)
 
 
-def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
+def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     """Cancel the tasks that have a job in the current database, and return the ids of the other tasks."""
-    will_write(jobs_database())
+    take_sqlite_write_lock(jobs_database())
     cancel = actions.cancel if terminate else revoking.revoke
-    known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
-    others = [each for each in task_ids if tag_of(each) not in known]
-    by_job = _tasks_of_jobs(others)
+    known = set(_jobs_of_tasks(task_ids).values_list("tags__value", flat=True))
+    others = [each for each in task_ids if task_id_tag(each) not in known]
+    by_job = _task_ids_by_job_id(others)
     known |= set(by_job.values())
-    jobs, seen = _of_tasks(known), set[UUID]()
+    jobs, seen = _jobs_of_tasks(known), set[UUID]()
     # Repeat until no new job appears: a retry may continue in another job while the cancel waits for a lock.
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
@@ -156,16 +158,18 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     return [each for each in others if each not in by_job]
 
 
-def _of_tasks(task_ids: Any) -> QuerySet[Job]:
-    return _jobs().filter(tags__key=celery.TAG, tags__value__in=[tag_of(each) for each in task_ids])
+def _jobs_of_tasks(task_ids: Any) -> QuerySet[Job]:
+    return _celery_jobs().filter(
+        tags__key=celery.TAG, tags__value__in=[task_id_tag(each) for each in task_ids]
+    )
 
 
-def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
+def _task_ids_by_job_id(given: list[Any]) -> dict[Any, str]:
     """Map each value that is a job's id to the job's task id. The admin's short ids are accepted too."""
-    jobs, whole, found = _jobs().filter(tags__key=celery.TAG), {}, {}
+    jobs, whole, found = _celery_jobs().filter(tags__key=celery.TAG), {}, {}
     for each in given:
-        if re.fullmatch(f"…?[0-9a-fA-F]{{{SHORT_ID}}}", text := str(each)):
-            ending = jobs.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:].lower())
+        if re.fullmatch(f"…?[0-9a-fA-F]{{{SHORT_ID_LENGTH}}}", text := str(each)):
+            ending = jobs.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID_LENGTH:].lower())
             if task := ending.values_list("tags__value", flat=True).first():
                 found[each] = task
         with suppress(ValueError):
@@ -178,14 +182,14 @@ def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
 def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
     """Record the revoke in the result backend. As in Celery, a task that runs elsewhere keeps its state."""
     backend = project.app().backend
-    if (state := project.state_of(backend, task_id)) is None:
+    if (state := project.result_state(backend, task_id)) is None:
         line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
         logger.warning(line, task_id)
     elif state == states.PENDING or (was_replaced and state not in states.READY_STATES):
         backend.mark_as_revoked(task_id, "revoked")
 
 
-class _Asked(NamedTuple):
+class _ReplyContext(NamedTuple):
     """The context for one live worker's reply to a remote command."""
 
     worker: Worker
@@ -194,17 +198,22 @@ class _Asked(NamedTuple):
     arguments: dict[str, Any]
 
 
-def _described(jobs: QuerySet[Job], asked: _Asked) -> Iterator[tuple[Job, dict[str, Any]]]:
+def _jobs_with_request_info(
+    jobs: QuerySet[Job], asked: _ReplyContext
+) -> Iterator[tuple[Job, dict[str, Any]]]:
     safe = bool(asked.arguments.get("safe"))
     for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
-        yield job, Message.of_row(job).request().info(safe=safe) | {"hostname": asked.worker.name}
+        yield job, Message.from_job(job).request().info(safe=safe) | {"hostname": asked.worker.name}
 
 
-def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
+def _claimed_tasks(asked: _ReplyContext) -> list[tuple[str, dict[str, Any]]]:
     """Return the tasks that a worker holds, each with Celery's state: "active" or "reserved"."""
     jobs = asked.jobs.filter(state=JobState.RUNNING.value, worker=asked.worker.name)
     ids = list(jobs.values_list("pk", flat=True))
-    started, first_at = store.started(ids, using=jobs.db), store.first_started_at(ids, using=jobs.db)
+    started, first_at = (
+        store.last_started_attempts(ids, using=jobs.db),
+        store.first_started_at(ids, using=jobs.db),
+    )
 
     def active(job: Job) -> dict[str, Any]:
         # The row's ``started_at`` is only written with the next heartbeat.
@@ -214,36 +223,36 @@ def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
 
     return [
         ("active", info | active(job)) if started.get(job.pk) == job.attempt else ("reserved", info)
-        for job, info in _described(jobs, asked)
+        for job, info in _jobs_with_request_info(jobs, asked)
     ]
 
 
-def _scheduled(asked: _Asked) -> list[dict[str, Any]]:
+def _reply_scheduled(asked: _ReplyContext) -> list[dict[str, Any]]:
     """Return the tasks that are due later. No worker holds them, so their queue's first worker lists them."""
     worker, workers, jobs, *_ = asked
-    jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement(jobs.db))
+    jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement_time(jobs.db))
     queues = jobs.order_by().values_list("queue", flat=True).distinct()
     own = [
         queue for queue in queues if next((each for each in workers if each.serves(queue)), None) is worker
     ]
     return [
         {"eta": job.due_at.isoformat(), "priority": job.priority, "request": info}
-        for job, info in _described(jobs.filter(queue__in=own), asked)
+        for job, info in _jobs_with_request_info(jobs.filter(queue__in=own), asked)
     ]
 
 
-def _query_task(asked: _Asked) -> dict[str, Any]:
-    found = [*_claimed(asked), *(("scheduled", each["request"]) for each in _scheduled(asked))]
+def _reply_query_task(asked: _ReplyContext) -> dict[str, Any]:
+    found = [*_claimed_tasks(asked), *(("scheduled", each["request"]) for each in _reply_scheduled(asked))]
     return {info["id"]: [state, info] for state, info in found}
 
 
-def _queues(asked: _Asked) -> list[dict[str, Any]]:
+def _reply_active_queues(asked: _ReplyContext) -> list[dict[str, Any]]:
     worker, known = asked.worker, project.app().amqp.queues
     names = filter(worker.serves, worker.queues or known)
     return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in names]
 
 
-def _registered(asked: _Asked) -> list[str]:
+def _reply_registered(asked: _ReplyContext) -> list[str]:
     """Return a worker's task names, with options such as ``[rate_limit=1/m]`` for tasks in this process."""
     lines = registered(SimpleNamespace(app=project.app()), **asked.arguments)
     known = {line.partition(" [")[0]: line for line in lines}
@@ -251,7 +260,7 @@ def _registered(asked: _Asked) -> list[str]:
     return [known.get(name, name) for name in sorted(names | {n for n in known if n.startswith("celery.")})]
 
 
-def _stats(asked: _Asked) -> dict[str, Any]:
+def _reply_stats(asked: _ReplyContext) -> dict[str, Any]:
     """Return a worker's stats. Unknown values are empty, not missing, as dashboards index them unchecked."""
     worker = asked.worker
     writes = {"total": 0, "inqueues": {"total": 0, "active": 0}}
@@ -270,32 +279,32 @@ def _stats(asked: _Asked) -> dict[str, Any]:
         "prefetch_count": 0,
         "clock": "0",
         "total": {},
-        "rusage": dict.fromkeys(_RUSAGE, 0),
+        "rusage": dict.fromkeys(_RUSAGE_KEYS, 0),
     }
 
 
-_REPLIES: dict[str, Callable[[_Asked], Any]] = {
-    "active": lambda asked: [info for state, info in _claimed(asked) if state == "active"],
-    "active_queues": _queues,
+_REPLY_BUILDERS: dict[str, Callable[[_ReplyContext], Any]] = {
+    "active": lambda asked: [info for state, info in _claimed_tasks(asked) if state == "active"],
+    "active_queues": _reply_active_queues,
     "ping": lambda _: {"ok": "pong"},
-    "query_task": _query_task,
-    "registered": _registered,
-    "reserved": lambda asked: [info for state, info in _claimed(asked) if state == "reserved"],
+    "query_task": _reply_query_task,
+    "registered": _reply_registered,
+    "reserved": lambda asked: [info for state, info in _claimed_tasks(asked) if state == "reserved"],
     "revoke": lambda _: {"ok": "revoked"},
-    "scheduled": _scheduled,
-    "stats": _stats,
+    "scheduled": _reply_scheduled,
+    "stats": _reply_stats,
 }
 
 
-def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
+def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Execute a remote command, and return the workers' replies if the command asks for any."""
     method, arguments = command["method"], command["arguments"]
     if method == "hello":  # a "celery worker" that drains the old broker looks for its neighbours
         return []
-    if method not in _REPLIES or command.get("pattern"):
+    if method not in _REPLY_BUILDERS or command.get("pattern"):
         raise NotSupported(
-            f"backwave:// has no remote command {method!r}{' with a pattern' if method in _REPLIES else ''}. "
-            f"It has: {', '.join(_REPLIES)}. Use the admin, or django_backwave.operations."
+            f"backwave:// has no remote command {method!r}{' with a pattern' if method in _REPLY_BUILDERS else ''}. "
+            f"It has: {', '.join(_REPLY_BUILDERS)}. Use the admin, or django_backwave.operations."
         )
     if method == "revoke":
         revoke(**arguments)
@@ -303,10 +312,12 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         return []
     if method in ("active", "query_task", "registered", "reserved", "scheduled"):
         discovery.discover_if_possible()
-    return [reply for replies in _everywhere(partial(_replies, command)) for reply in replies]
+    return [
+        reply for replies in _call_on_each_shard(partial(_replies_in_shard, command)) for reply in replies
+    ]
 
 
-def _replies(command: dict[str, Any]) -> list[dict[str, Any]]:
+def _replies_in_shard(command: dict[str, Any]) -> list[dict[str, Any]]:
     method, arguments = command["method"], command["arguments"]
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
@@ -315,5 +326,8 @@ def _replies(command: dict[str, Any]) -> list[dict[str, Any]]:
         hosts = {each.host: each for each in workers}
         found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
         named = {name: worker for name, worker in found.items() if worker is not None}
-    jobs = _of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _jobs()
-    return [{name: _REPLIES[method](_Asked(each, workers, jobs, arguments))} for name, each in named.items()]
+    jobs = _jobs_of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _celery_jobs()
+    return [
+        {name: _REPLY_BUILDERS[method](_ReplyContext(each, workers, jobs, arguments))}
+        for name, each in named.items()
+    ]

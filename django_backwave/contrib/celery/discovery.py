@@ -14,7 +14,7 @@ from django_backwave.exceptions import DuplicateJobName
 def register() -> None:
     """Import the app's tasks and register a job for each. Raises InvalidJob, and any error of an import."""
     app = project.app()
-    with private_api.same_current_app(), private_api.without_django_setup():
+    with private_api.preserve_current_app(), private_api.without_django_setup():
         app.loader.import_default_modules()
         for module in project.flags.get("modules", ()):
             import_module(module)
@@ -25,7 +25,7 @@ def register() -> None:
                 f"{name!r} names both a Celery task and the job {known.module_path}. Give the job another "
                 "name: @job(name=...)."
             )
-        job = definitions.of(name).job.with_checked(func=_handler_of(name))
+        job = definitions.definition_by_name(name).job.with_checked(func=_make_handler(name))
         # Celery's own tasks, such as celery.chord_unlock, don't belong in lists of the project's jobs.
         if name.startswith("celery.") and not job.limit:
             registry.register_builtin(job)
@@ -35,7 +35,7 @@ def register() -> None:
         from django_backwave.contrib.celery import beat  # noqa: F401 - importing declares the schedules
 
 
-def _handler_of(name: str) -> Callable[..., Any]:
+def _make_handler(name: str) -> Callable[..., Any]:
     def handler(context: JobContext, args: str, kwargs: str, message: str, lane: str | None = None) -> Any:
         # Imported late, so that checks and commands don't load the worker's code.
         from django_backwave.contrib.celery.running import run

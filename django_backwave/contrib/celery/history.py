@@ -21,10 +21,10 @@ class TaskRejected(Retry):
     """The task has asked for its message to be delivered again."""
 
 
-_REJECTED = path_of_class(TaskRejected)
+_REJECTED_CLASS_PATH = path_of_class(TaskRejected)
 
 
-class Past(NamedTuple):
+class TaskHistory(NamedTuple):
     """What has happened since the job's last requeue.
 
     ``cut_off`` means that the task started, but Celery never learned its outcome. ``timed_out`` means that
@@ -40,10 +40,10 @@ class Past(NamedTuple):
     abandoned: AttemptKey | None = None
 
 
-@session_changes.ours()
-def read(context: JobContext) -> Past:
+@session_changes.untracked()
+def read_history(context: JobContext) -> TaskHistory:
     """Return what happened to the job before the current attempt."""
-    marks = store.marks_of(context.job_id, using=context.database)
+    marks = store.read_marks(context.job_id, using=context.database)
     since = marks.get(store.REQUEUED, 0)
     claims = context._claimed.attempt  # marks and attempt rows use the fence's attempt numbers
     earlier = [] if claims == 1 else attempts_before(context.job_id, claims, using=context.database)
@@ -51,9 +51,11 @@ def read(context: JobContext) -> Past:
     failures = [each for each in attempts.values() if each.outcome in FAILURES]
     started = marks.get(store.STARTED, 0)
     last = attempts.get(started)
-    asked_for = last and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in (RETRY, _REJECTED))
+    asked_for = last and (
+        last.outcome == AttemptOutcome.SNOOZED or last.error_class in (RETRY, _REJECTED_CLASS_PATH)
+    )
     is_abandoned = last is not None and last.outcome == AttemptOutcome.ABANDONED
-    return Past(
+    return TaskHistory(
         retries=sum(each.error_class == RETRY for each in failures),
         failures=len(failures),
         requeued=store.REQUEUED in marks,

@@ -16,10 +16,10 @@ from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.celery import SENDER_HEADER
 from django_backwave.core.jsontext import decode_json
 from django_backwave.models import Job
-from django_backwave.worker.running.errors import storable
+from django_backwave.worker.running.errors import to_storable_text
 
 #: Prefixes of the headers that differ in each retry, and don't affect the work to be done.
-_VOLATILE = (
+_VOLATILE_HEADER_PREFIXES = (
     *("retries", "eta", "argsrepr", "kwargsrepr", "origin", "parent_id", "root_id", "headers"),
     *("baggage", "trace", "sentry-", "x-datadog-"),
     SENDER_HEADER,
@@ -54,7 +54,7 @@ class Message(NamedTuple):
         return cls(queue, body, kind, encoding, stored["headers"] | {"task": name}, stored["properties"])
 
     @classmethod
-    def of_row(cls, job: Job) -> Self:
+    def from_job(cls, job: Job) -> Self:
         """Return the message in a job's row."""
         return cls.loads(job.payload["kwargs"]["message"], name=job.name, queue=job.queue)
 
@@ -68,19 +68,23 @@ class Message(NamedTuple):
         """The task's name."""
         return str(self.headers["task"])
 
-    def instant(self, header: str) -> datetime | None:
+    def timestamp_header(self, header: str) -> datetime | None:
         """Return ``eta`` or ``expires`` in UTC."""
         if not (given := self.headers.get(header)):
             return None
         aware: datetime = maybe_make_aware(maybe_iso8601(given), project.app().timezone)
         return aware.astimezone(UTC)
 
-    def repeats(self, other: Self) -> bool:
+    def is_same_work_as(self, other: Self) -> bool:
         """Whether this retry asks for the very same work as another message."""
-        return self._essence() == other._essence()
+        return self._comparison_key() == other._comparison_key()
 
-    def _essence(self) -> tuple[Any, ...]:
-        headers = {key: each for key, each in self.headers.items() if each and not key.startswith(_VOLATILE)}
+    def _comparison_key(self) -> tuple[Any, ...]:
+        headers = {
+            key: each
+            for key, each in self.headers.items()
+            if each and not key.startswith(_VOLATILE_HEADER_PREFIXES)
+        }
         return (
             self.queue,
             self.body,
@@ -88,7 +92,7 @@ class Message(NamedTuple):
             json.dumps(headers, sort_keys=True),
         )
 
-    def received(self, accept: Any, *, redelivered: bool = False) -> Any:
+    def to_kombu_message(self, accept: Any, *, redelivered: bool = False) -> Any:
         """Return the message as kombu delivers it to a consumer that accepts these content types."""
         return kombu.Message(
             self.body,
@@ -104,12 +108,12 @@ class Message(NamedTuple):
         self, task: Any = None, *, redelivered: bool = False, requeued: bool = False, **callbacks: Any
     ) -> Any:
         """Return the task's ``Request``. Raises if ``accept_content`` refuses the body."""
-        task = task or project.app().tasks.get(self.name) or _unknown(project.app())
+        task = task or project.app().tasks.get(self.name) or _placeholder_task(project.app())
         app = task.app
-        received = self.received(project.accepted(app), redelivered=redelivered)
+        received = self.to_kombu_message(project.accepted_content_types(app), redelivered=redelivered)
         links = received.payload[2] or {}
         if requeued:
-            _leave_chord(self.id, links, task.backend)
+            _detach_from_chord(self.id, links, task.backend)
         kind = _request_class(task.Request)
         request = kind(received, app=app, task=task, hostname=project.hostname(), **callbacks)
         request.request_dict.update(links, is_eager=False)
@@ -120,19 +124,19 @@ _request_class = cache(symbol_by_name)
 
 
 @cache
-def _unknown(app: Any) -> Any:
+def _placeholder_task(app: Any) -> Any:
     """Return a stand-in for tasks that this process doesn't have, so that their results can be stored too."""
     kind = type("Unknown", (Task,), {"name": "backwave.unknown"})
     kind.bind(app)  # type: ignore[attr-defined]
     return kind()
 
 
-def _leave_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
+def _detach_from_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
     """Keep a chord from counting a requeued task twice, which would make the chord stop waiting too early.
 
     A step that fails also ends the rest of its chain, whose last step may be the chord's member.
     """
-    if links.get("chord") and project.state_of(backend, task_id) != states.PENDING:
+    if links.get("chord") and project.result_state(backend, task_id) != states.PENDING:
         links["chord"] = None
     steps = list(links.get("chain") or ())
     for step in steps:
@@ -140,10 +144,10 @@ def _leave_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
             steps.append(body)  # such a step ends with its body
         options = step["options"]
         member = options.get("chord") and options.get("task_id")
-        if member and project.state_of(backend, member) == states.FAILURE:
+        if member and project.result_state(backend, member) == states.FAILURE:
             del options["chord"]
 
 
-def tag_of(task_id: object) -> str:
+def task_id_tag(task_id: object) -> str:
     """Return a task's id as the value of its job's tag."""
-    return storable(str(task_id))[:TAG_VALUE_LENGTH]
+    return to_storable_text(str(task_id))[:TAG_VALUE_LENGTH]

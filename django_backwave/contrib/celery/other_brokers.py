@@ -18,26 +18,28 @@ from django_backwave.logs import get_logger, warn_once
 logger = get_logger("celery")
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     def __init__(self) -> None:
         # Keep several task ids, because an earlier receiver of the signal may send tasks too.
-        self.ours: deque[object] = deque(maxlen=100)
+        self.sent_task_ids: deque[object] = deque(maxlen=100)
 
 
-_thread = _Thread()
+_thread_state = _ThreadState()
 
 
-def note_ours(task_id: object) -> None:
+def record_sent_task(task_id: object) -> None:
     """Record that a task has just been sent to ``backwave://``."""
-    _thread.ours.appendleft(task_id)
+    _thread_state.sent_task_ids.appendleft(task_id)
 
 
-def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
-    if headers.get("id") in _thread.ours or sender.startswith("celery."):
+def _warn_if_sent_elsewhere(sender: str, headers: dict[str, Any], **_: Any) -> None:
+    if headers.get("id") in _thread_state.sent_task_ids or sender.startswith("celery."):
         return
-    if _has_gone_back() or project.brokers(project.app()) == {"memory://"}:  # tests often use memory://
+    if _uses_old_broker_on_purpose() or project.broker_schemes(project.app()) == {
+        "memory://"
+    }:  # tests often use memory://
         return
-    if _is_ours(sender):
+    if _is_project_task(sender):
         warn_once(
             logger,
             "action=other_broker name=%s: the task was not sent to backwave://, so no backwave_worker gets "
@@ -46,18 +48,20 @@ def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
         )
 
 
-def _beat_starts(sender: Any, **_: Any) -> None:
+def _check_beat_on_start(sender: Any, **_: Any) -> None:
     """Stop a misconfigured ``celery beat`` with SystemExit, because Celery only logs other exceptions."""
     if conf.has_celery() and conf.value("CELERY_BEAT"):
         raise SystemExit(
             'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
         )
-    if _has_gone_back() or not project.misses_workers(sender.app):
+    if _uses_old_broker_on_purpose() or not project.uses_other_broker(sender.app):
         return
     # A second app may have a beat for another service.
-    if sender.app == project.app() or any(_is_ours(each.task) for each in sender.scheduler.schedule.values()):
+    if sender.app == project.app() or any(
+        _is_project_task(each.task) for each in sender.scheduler.schedule.values()
+    ):
         raise SystemExit(
-            f"celery beat would send its tasks to {' or '.join(sorted(project.brokers(sender.app)))}, so "
+            f"celery beat would send its tasks to {' or '.join(sorted(project.broker_schemes(sender.app)))}, so "
             "backwave_worker would miss them. Remove the old broker from its command line (-b, --config), "
             "and from its environment (BROKER_URL, CELERY_BROKER, CELERY_BROKER_URL, "
             "CELERY_BROKER_WRITE_URL). Then run manage.py check there. To go back to that broker, silence "
@@ -65,17 +69,17 @@ def _beat_starts(sender: Any, **_: Any) -> None:
         )
 
 
-def _has_gone_back() -> bool:
+def _uses_old_broker_on_purpose() -> bool:
     """Whether the project uses its old broker on purpose."""
     return not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS
 
 
-def _is_ours(name: str) -> bool:
+def _is_project_task(name: str) -> bool:
     from django_backwave.client import discovery  # imported late, because it needs the models
 
     discovery.discover_if_possible()  # send_task() works without importing the task's module
     return name in project.app().tasks and not name.startswith("celery.")
 
 
-signals.after_task_publish.connect(_sent)
-signals.beat_init.connect(_beat_starts)
+signals.after_task_publish.connect(_warn_if_sent_elsewhere)
+signals.beat_init.connect(_check_beat_on_start)

@@ -13,7 +13,7 @@ from celery.utils.dispatch import Signal
 
 
 @contextmanager
-def same_current_app() -> Iterator[None]:
+def preserve_current_app() -> Iterator[None]:
     """Restore the current app after the block. Any new ``Celery()`` replaces it, even inside a group."""
     before = _state._tls.current_app
     try:
@@ -102,7 +102,7 @@ def without_receivers() -> Iterator[None]:
             signal.receivers = receivers  # the same list, because tracers keep it
 
 
-def try_set_up(app: Any) -> None:
+def verify_setup_api(app: Any) -> None:
     """Raise if a private name used in worker setup has changed. Calls nothing that alters the process."""
     signature(trace.setup_worker_optimizations).bind(app, "hostname")
     signature(_state._set_task_join_will_block).bind(True)
@@ -111,5 +111,5 @@ def try_set_up(app: Any) -> None:
     signal.connect(receiver := lambda **_: None)
     if not receivers_of(signal) == signal._live_receivers(app) == [receiver]:
         raise LookupError("a signal does not list its receivers")
-    with same_current_app():
+    with preserve_current_app():
         apps_that_may_be_current()

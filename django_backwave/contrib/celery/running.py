@@ -32,30 +32,30 @@ from django_backwave.contrib.celery import (
     start_marks,
     untraced_outcomes,
 )
-from django_backwave.contrib.celery.definitions import UNLOCK
-from django_backwave.contrib.celery.follow_ups import Held
-from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
+from django_backwave.contrib.celery.definitions import CHORD_UNLOCK_TASK
+from django_backwave.contrib.celery.follow_ups import HeldFollowUps
+from django_backwave.contrib.celery.history import TaskHistory, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.celery import retry_message
 from django_backwave.core.outcome import EXPIRED_CAUSE, path_of_class
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
-from django_backwave.store.database.errors import in_doubt, is_of_database, one_line
+from django_backwave.store.database.errors import is_database_error, may_have_been_applied, one_line_message
 from django_backwave.store.running import celery_marks as store
-from django_backwave.store.settle.atomic import DatabaseBusy, cause_of, handlers_transaction
+from django_backwave.store.settle.atomic import DatabaseBusy, handler_transaction, unwrap_busy_error
 from django_backwave.worker import clock
 from django_backwave.worker.database import session_changes
-from django_backwave.worker.database.connections import drop_broken
-from django_backwave.worker.database.reconnect import after_error
-from django_backwave.worker.running.errors import died_of_stop, storable
+from django_backwave.worker.database.connections import drop_broken_connections
+from django_backwave.worker.database.reconnect import drop_if_unusable_after
+from django_backwave.worker.running.errors import is_caused_by_stop_signal, to_storable_text
 from django_backwave.worker.running.outcomes import EndAsCancelled
 
 logger = get_logger("celery")
 
-_running: ContextVar["_Attempt | None"] = ContextVar("backwave_celery_attempt", default=None)
-_preparing = threading.Lock()
+_current_attempt: ContextVar["_TaskAttempt | None"] = ContextVar("backwave_celery_attempt", default=None)
+_prepare_lock = threading.Lock()
 
 
 class _Through(BaseException):
@@ -68,14 +68,14 @@ class _Through(BaseException):
 def run(context: JobContext, name: str, text: str) -> str | None:
     """Run a task as its job's handler. The output is the result as Celery logs it, or the task's state."""
     try:
-        return _Attempt(context, Message.loads(text, name=name, queue=context._claimed.queue)).run()
+        return _TaskAttempt(context, Message.loads(text, name=name, queue=context._claimed.queue)).run()
     except _Through as carried:
         error = carried.error
     raise error
 
 
 @contextmanager
-def _reporting() -> Iterator[None]:
+def _hide_from_error_trackers() -> Iterator[None]:
     """Keep error trackers from reporting Celery's line about an earlier attempt. They get the dead letter."""
     token = reporting_attempt.set(True)
     try:
@@ -91,11 +91,11 @@ def prepare_process(app: Any) -> None:
 
 
 @cache
-def _most_reuses(app: Any) -> int | None:
+def _max_connection_reuses(app: Any) -> int | None:
     return int(app.conf.get("CELERY_DB_REUSE_MAX") or 0) or None
 
 
-def _watch(task: Any) -> None:
+def _wrap_task_body(task: Any) -> None:
     """Wrap a task's body once, to detect when the body begins and when it has returned."""
     body = task.run
     if getattr(body, "_backwave_watches", None) is task:
@@ -103,122 +103,129 @@ def _watch(task: Any) -> None:
 
     @wraps(body)
     def watched(*args: Any, **kwargs: Any) -> Any:
-        attempt = _running.get()
-        if attempt is None or attempt.entered or task.request.id != attempt.request.id:
+        attempt = _current_attempt.get()
+        if attempt is None or attempt.body_started or task.request.id != attempt.request.id:
             return body(*args, **kwargs)
-        return attempt.call(partial(body, *args, **kwargs))
+        return attempt.run_body(partial(body, *args, **kwargs))
 
     vars(watched)["_backwave_watches"] = task
     task.run, task.__trace__ = watched, None  # reset the tracer, which has captured the unwrapped function
 
 
-class _Delivery:
+class _RejectRecorder:
     """Records whether Celery rejects a message with a requeue.
 
     This is a separate object, because a callback on ``_TaskAttempt`` would form a cycle with its request.
     """
 
-    again = False
+    requeue_requested = False
 
     def reject(self, _: object, __: object, requeue: bool) -> None:
-        self.again = requeue
+        self.requeue_requested = requeue
 
 
-class _Attempt:
+class _TaskAttempt:
     """Does for one attempt what Celery's worker does for one delivery."""
 
     request: Any
-    _held: Held
-    _delivery: _Delivery
+    _follow_ups: HeldFollowUps
+    _rejection: _RejectRecorder
 
     def __init__(self, context: JobContext, message: Message) -> None:
         self._context = context
         self._message = message
         self._app = project.app()
         self._task = self._app.tasks[message.name]
-        self._definition = definitions.of_task(self._task)
-        self._block = ExitStack()
-        self._done: Completion | None = None  # set while an atomic task's transaction is open
-        self.entered = False
+        self._definition = definitions.definition_of_task(self._task)
+        self._transaction_stack = ExitStack()
+        self._completion: Completion | None = None  # set while an atomic task's transaction is open
+        self.body_started = False
 
     def run(self) -> str | None:
-        with _preparing:
+        with _prepare_lock:
             prepare_process(self._app)
-            _watch(self._task)
+            _wrap_task_body(self._task)
         self._app.set_current()
         # A requeue before the first attempt matters only for the expiry and for a chord.
         was_claimed = self._context._claimed.attempt > 1
         has_past = was_claimed or any(map(self._message.headers.get, ("expires", "group")))
-        past = history.read(self._context) if has_past else Past()
+        past = history.read_history(self._context) if has_past else TaskHistory()
         if past.revoked:
             raise EndAsCancelled("revoked")
-        self._receive(past)
-        tokens = _running.set(self), sending.holder.set(lambda outgoing: self._held.takes(outgoing))
+        self._build_request(past)
+        tokens = (
+            _current_attempt.set(self),
+            sending.send_interceptor.set(lambda outgoing: self._follow_ups.intercept(outgoing)),
+        )
         try:
-            with self._block:
-                return self._after_loss(past) if self._is_lost(past) else self._traced()
+            with self._transaction_stack:
+                return self._handle_lost_task(past) if self._is_lost(past) else self._run_through_tracer()
         except Exception as error:
-            if self._done is None or isinstance(error, DatabaseBusy) or _may_have_landed(error):
+            if self._completion is None or isinstance(error, DatabaseBusy) or _may_have_committed(error):
                 raise
-            self._fail(error)  # an atomic task's commit was refused
+            self._store_failure_and_give_up(error)  # an atomic task's commit was refused
         finally:
-            _running.reset(tokens[0])
-            sending.holder.reset(tokens[1])
+            _current_attempt.reset(tokens[0])
+            sending.send_interceptor.reset(tokens[1])
 
-    def _receive(self, past: Past) -> None:
-        message, self._delivery = self._message, _Delivery()
+    def _build_request(self, past: TaskHistory) -> None:
+        message, self._rejection = self._message, _RejectRecorder()
         message.headers["retries"] = (message.headers.get("retries") or 0) + past.retries
         if past.requeued:  # an operator wants the task to run, even if it has expired
             message.headers["expires"] = None
         try:
             redelivered = past.cut_off or past.failures > past.retries
             self.request = message.request(
-                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._delivery.reject
+                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._rejection.reject
             )
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
             self._task.backend.mark_as_failure(message.id, error)
             self._raise_reported(error)
-        self._held = Held(self._context, self.request)
+        self._follow_ups = HeldFollowUps(self._context, self.request)
 
     # Handling an earlier attempt that was cut off.
 
-    def _is_lost(self, past: Past) -> bool:
+    def _is_lost(self, past: TaskHistory) -> bool:
         """Whether the task must not start again. Also reports a timeout, or too many losses, to Celery."""
         if past.timed_out:
             error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
-            with _reporting():
-                untraced_outcomes.time_out(self.request, error)
-            if not self._delivery.again:
+            with _hide_from_error_trackers():
+                untraced_outcomes.report_timeout(self.request, error)
+            if not self._rejection.requeue_requested:
                 self._give_up(error)
-            self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery can't reuse the old request
+            self._build_request(
+                TaskHistory(cut_off=True, requeued=past.requeued)
+            )  # Celery can't reuse the old request
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
-            self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
+            self._store_failure_and_give_up(
+                WorkerLostError(f"The task was lost or rejected {past.failures} times.")
+            )
         return past.cut_off and self._definition.job.starts_once
 
-    def _after_loss(self, past: Past) -> str | None:
+    def _handle_lost_task(self, past: TaskHistory) -> str | None:
         error = WorkerLostError("The task may have started when its process ended, so it does not run again.")
         succeeded = past.abandoned and store.has_succeeded(past.abandoned, using=self._context.database)
-        if succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
-            if self._held.has_next_steps:  # the next steps were held back, and are lost
-                self._fail(error)
+        if succeeded or project.result_state(self._task.backend, self.request.id) == states.SUCCESS:
+            if self._follow_ups.has_next_steps:  # the next steps were held back, and are lost
+                self._store_failure_and_give_up(error)
             return str(states.SUCCESS)
-        with _reporting(), untraced_outcomes.despite_hooks(self.request):
-            self.request.on_failure(untraced_outcomes.info_of(error))
+        with _hide_from_error_trackers(), untraced_outcomes.tolerate_hook_errors(self.request):
+            self.request.on_failure(untraced_outcomes.to_exception_info(error))
         # Unless ``retry_on_worker_lost`` has just sent a retry, the task ends here.
-        if not any(each.message.id == self.request.id for each in self._held.jobs):
+        if not any(each.message.id == self.request.id for each in self._follow_ups.jobs):
             self._give_up(error)
         return self._complete(states.RETRY)
 
     # Running the task.
 
-    def _traced(self) -> str | None:
+    def _run_through_tracer(self) -> str | None:
         request, task = self.request, self._task
         # In a test, the clock of the jobs may have reached the eta while Celery's has not.
         if request.expires and request.expires < max(filter(None, [self._app.now(), request.eta])):
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
-        if not start_marks.mark(self._context):
+        if not start_marks.mark_start(self._context):
             raise Snooze(1)  # the settle finds the cancel request, or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
@@ -226,70 +233,70 @@ class _Attempt:
         tracer = private_api.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
-                result, info, seconds, text = tracer(*_call_of(request))
+                result, info, seconds, text = tracer(*_tracer_arguments(request))
         except Exception as error:  # the tracer could not store the outcome, or a hook has raised Reject
             self._roll_back(error)
-            drop_broken()
-            if self._held.continues_the_task:
+            drop_broken_connections()
+            if self._follow_ups.continues_the_task:
                 return self._complete(states.RETRY)
             try:
-                self._fail(error)
+                self._store_failure_and_give_up(error)
             except Exception:  # another attempt would repeat a task that has ended, or call it lost
-                logger.exception(untraced_outcomes.NOT_STORED, self._context.job_id)
+                logger.exception(untraced_outcomes.NOT_STORED_MESSAGE, self._context.job_id)
                 self._give_up(error)
         # The body has returned, and then something else has failed, such as storing the result.
-        if info and info.state != states.IGNORED and self._done is not None:
+        if info and info.state != states.IGNORED and self._completion is not None:
             self._roll_back(info.retval)
-            self._fail(info.retval)
+            self._store_failure_and_give_up(info.retval)
         # Celery re-raises a MemoryError to end its worker, although the failure is already stored.
         with suppress(MemoryError):
             # Celery's worker never calls the on_success of a task's own Request class.
             Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         if info is None:
-            return self._complete(None if result is None else storable(text)[:1024])
-        return self._ended(info.state, info.retval)
+            return self._complete(None if result is None else to_storable_text(text)[:1024])
+        return self._handle_task_state(info.state, info.retval)
 
-    def call(self, body: Callable[[], Any]) -> Any:
+    def run_body(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. If the body of an atomic task returns, its transaction stays open."""
-        self.entered = True
+        self.body_started = True
         # Limit the reuse of connections, as Celery's Django fixup does.
-        body = partial(session_changes.limited, body, most=_most_reuses(self._app))
+        body = partial(session_changes.call_with_session_limit, body, most=_max_connection_reuses(self._app))
         try:
-            value = self._atomically(body) if self._definition.atomic else body()
+            value = self._run_in_transaction(body) if self._definition.atomic else body()
         except Ignore:
-            self._held.body_has_returned = True
+            self._follow_ups.body_has_returned = True
             raise
         except Exception as error:
-            may_repeat = not (self._definition.job.starts_once or self._held.continues_the_task)
-            if may_repeat and died_of_stop(error, self._context._switch):
+            may_repeat = not (self._definition.job.starts_once or self._follow_ups.continues_the_task)
+            if may_repeat and is_caused_by_stop_signal(error, self._context._switch):
                 raise _Through(error) from None  # the job is handed back, so Celery must store no failure
             raise
         finally:
-            self._context._switch.end_if_doomed()  # before the tracer can store a result
-            drop_broken()  # the tracer's results and errbacks may need the database
-        if self._held.continues_the_task:
-            self._send_retry()
-        self._held.body_has_returned = True
+            self._context._switch.die_if_kill_pending()  # before the tracer can store a result
+            drop_broken_connections()  # the tracer's results and errbacks may need the database
+        if self._follow_ups.continues_the_task:
+            self._write_retry_early()
+        self._follow_ups.body_has_returned = True
         return value
 
-    def _send_retry(self) -> None:
+    def _write_retry_early(self) -> None:
         """Write the retry from ``retry(throw=False)``. It must exist before the tracer stores SUCCESS."""
         using = self._context.database
         # A task that reruns after a loss would send the retry twice, so its retry commits with its success.
         if self._task.acks_late or connections[using].in_atomic_block:
-            if store.is_unwanted(self._context._claimed.key, using=using):
+            if store.is_cancelled_or_revoked(self._context._claimed.key, using=using):
                 raise _Through(EndAsCancelled("revoked"))
             return
         with suppress(DatabaseBusy):  # then ``_complete`` tries again
-            with handlers_transaction(using):
-                if self._held.stop_if_cancelled():
+            with handler_transaction(using):
+                if self._follow_ups.drop_retries_if_cancelled():
                     raise _Through(EndAsCancelled("revoked"))
-                self._held.write()
-            self._held.jobs = []
+                self._follow_ups.write()
+            self._follow_ups.jobs = []
 
-    def _atomically(self, body: Callable[[], Any]) -> Any:
+    def _run_in_transaction(self, body: Callable[[], Any]) -> Any:
         with ExitStack() as block:
-            block.callback(drop_broken)  # also after the commit, which comes later
+            block.callback(drop_broken_connections)  # also after the commit, which comes later
             try:
                 done = block.enter_context(self._context.atomic())
             except DatabaseBusy as error:
@@ -297,34 +304,36 @@ class _Attempt:
             try:
                 value = body()
             except Ignore:  # the job succeeds, so the task's writes must commit
-                self._keep(block, done)
+                self._keep_transaction_open(block, done)
                 raise
-            self._keep(block, done)
+            self._keep_transaction_open(block, done)
         return value
 
-    def _keep(self, block: ExitStack, done: Completion) -> None:
-        self._block.push(block.pop_all())
-        self._done = done
+    def _keep_transaction_open(self, block: ExitStack, done: Completion) -> None:
+        self._transaction_stack.push(block.pop_all())
+        self._completion = done
 
     def _roll_back(self, error: BaseException) -> None:
-        if self._done is not None:
-            self._done, self._held.jobs = None, []
-            self._block.__exit__(type(error), error, None)
+        if self._completion is not None:
+            self._completion, self._follow_ups.jobs = None, []
+            self._transaction_stack.__exit__(type(error), error, None)
 
     # The job's outcome.
 
-    def _ended(self, state: str, error: Any) -> str | None:
-        held = self._held.jobs
-        if self._delivery.again:
-            raise TaskRejected(1, reason=f"rejected: {one_line(error)}")
+    def _handle_task_state(self, state: str, error: Any) -> str | None:
+        held = self._follow_ups.jobs
+        if self._rejection.requeue_requested:
+            raise TaskRejected(1, reason=f"rejected: {one_line_message(error)}")
         if state in (states.FAILURE, states.REJECTED):
             self._context._notes.expected = isinstance(error, tuple(self._task.throws))
             self._give_up(error)
-        if state == states.IGNORED and self._held.continues_the_task:
-            untraced_outcomes.lift_revoke(self.request)
+        if state == states.IGNORED and self._follow_ups.continues_the_task:
+            untraced_outcomes.clear_revoked_state(self.request)
         if state == states.RETRY and not held:
-            self._fail(GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry()."))
-        if state == states.RETRY and len(held) == 1 and held[0].message.repeats(self._message):
+            self._store_failure_and_give_up(
+                GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry().")
+            )
+        if state == states.RETRY and len(held) == 1 and held[0].message.is_same_work_as(self._message):
             self._retry_in_this_job(held[0].message, error)
         return self._complete(state)
 
@@ -333,12 +342,16 @@ class _Attempt:
 
         A new job is needed near ``max_attempts``, for example, because only ``max_retries`` may end retries.
         """
-        eta = retry.instant("eta")
+        eta = retry.timestamp_header("eta")
         wait = max((eta - self._app.now()).total_seconds() if eta else 0.0, 1.0)
-        if self._task.name == UNLOCK and self.request.kwargs.get("max_retries") is None:
+        if self._task.name == CHORD_UNLOCK_TASK and self.request.kwargs.get("max_retries") is None:
             raise Snooze(wait)  # polling is no failure
         is_next = retry.headers["retries"] == self._message.headers["retries"] + 1
-        if is_next and wait < LONGEST and self._context.failures + 3 < self._context._claimed.max_attempts:
+        if (
+            is_next
+            and wait < MAX_SECONDS
+            and self._context.failures + 3 < self._context._claimed.max_attempts
+        ):
             cause = error.exc if isinstance(error.exc, BaseException) else None
             caught = error.__context__ if cause is None else cause  # a bare retry() in an except block
             reason = str(error) if caught is None else retry_message(str(error), path_of_class(type(caught)))
@@ -346,34 +359,34 @@ class _Attempt:
 
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs in the same transaction as this job's success, so that each exists once."""
-        if self._done is None and not self._held.jobs:
-            start_marks.note_success(self._context)
+        if self._completion is None and not self._follow_ups.jobs:
+            start_marks.remember_success(self._context)
             return output
-        sending.holder.set(None)
-        self._held.drop_revoked_steps()
-        while self._done is None:
+        sending.send_interceptor.set(None)
+        self._follow_ups.drop_revoked_steps()
+        while self._completion is None:
             try:
-                self._done = self._block.enter_context(self._context.atomic())
+                self._completion = self._transaction_stack.enter_context(self._context.atomic())
             except DatabaseBusy as error:  # the task can't run again, so wait for as long as the lease lasts
                 self._context.raise_if_stopped()
-                after_error(cause_of(error), self._context.database)
+                drop_if_unusable_after(unwrap_busy_error(error), self._context.database)
                 time.sleep(0.2)
-        if self._held.stop_if_cancelled() and output in (states.RETRY, states.IGNORED):
+        if self._follow_ups.drop_retries_if_cancelled() and output in (states.RETRY, states.IGNORED):
             raise _Through(EndAsCancelled("revoked"))
-        self._held.write()
-        self._done.output = output
+        self._follow_ups.write()
+        self._completion.output = output
         return None
 
-    def _fail(self, error: BaseException) -> NoReturn:
+    def _store_failure_and_give_up(self, error: BaseException) -> NoReturn:
         """Store a failure that Celery's tracer has not stored, and dead-letter the job."""
         logger.error("action=task_failed name=%s task=%s", self.request.name, self.request.id, exc_info=error)
-        self._held.jobs = []
+        self._follow_ups.jobs = []
         untraced_outcomes.store_failure(self.request, error)
         self._give_up(error)
 
     def _give_up(self, error: BaseException) -> NoReturn:
-        self._held.stop_if_cancelled()
-        for outgoing in self._held.jobs:
+        self._follow_ups.drop_retries_if_cancelled()
+        for outgoing in self._follow_ups.jobs:
             outgoing.write()
         if isinstance(error, DatabaseBusy | Retry | Snooze):  # the worker would run the job again
             error = GiveUp(f"The task raised {error!r}, which only a @job may. Use self.retry().")
@@ -384,7 +397,7 @@ class _Attempt:
         raise _Through(error)
 
 
-def _call_of(request: Any) -> tuple[Any, ...]:
+def _tracer_arguments(request: Any) -> tuple[Any, ...]:
     """Return the tracer's arguments. The chain is copied, because Celery before 5.6.3 pops a step off it."""
     given = request.request_dict
     if given.get("chain"):
@@ -392,5 +405,5 @@ def _call_of(request: Any) -> tuple[Any, ...]:
     return request.id, request.args, request.kwargs, given
 
 
-def _may_have_landed(error: BaseException) -> bool:
-    return is_of_database(error) and in_doubt(error)
+def _may_have_committed(error: BaseException) -> bool:
+    return is_database_error(error) and may_have_been_applied(error)

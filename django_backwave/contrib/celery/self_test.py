@@ -22,15 +22,15 @@ from kombu import serialization
 from django_backwave.contrib.celery import private_api, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.worker import clock
-from django_backwave.worker.suppress_tracing import quiet_headers
+from django_backwave.worker.suppress_tracing import unsampled_trace_headers
 
 #: The Celery versions that the package is tested with, as a pip requirement.
-TESTED = "celery>=5.3.6,<5.8"
+TESTED_VERSIONS = "celery>=5.3.6,<5.8"
 
-_running = threading.Lock()
+_self_test_lock = threading.Lock()
 
 
-class _Backend(DisabledBackend):  # type: ignore[misc]
+class _RecordingBackend(DisabledBackend):  # type: ignore[misc]
     """Remembers the last state that it was given."""
 
     state: str | None = None
@@ -39,7 +39,7 @@ class _Backend(DisabledBackend):  # type: ignore[misc]
         self.state = state
 
 
-class _Trial:
+class _TrialDelivery:
     """One delivery of the dummy task. Each public method tests one part of Celery."""
 
     def __init__(self, app: Any) -> None:
@@ -56,16 +56,18 @@ class _Trial:
 
         SelfTest.bind(app)
         self._task, self._requeued = SelfTest(), False
-        self._task.backend = self._backend = _Backend(app)
+        self._task.backend = self._backend = _RecordingBackend(app)
         headers, properties, body, _ = app.amqp.as_task_v2("self-test", SelfTest.name, [1], {"y": 2})
         kind, encoding, text = serialization.dumps(body, "json")
-        message = Message("celery", text, kind, encoding, headers | {"headers": quiet_headers()}, properties)
-        self._request = message.request(self._task, on_reject=self._reject)
+        message = Message(
+            "celery", text, kind, encoding, headers | {"headers": unsampled_trace_headers()}, properties
+        )
+        self._request = message.request(self._task, on_reject=self._on_reject)
 
-    def _reject(self, _: object, __: object, requeue: bool) -> None:
+    def _on_reject(self, _: object, __: object, requeue: bool) -> None:
         self._requeued = requeue
 
-    def _traced(self, error: Exception | None = None) -> tuple[Any, ...]:
+    def _run_tracer(self, error: Exception | None = None) -> tuple[Any, ...]:
         request, self._task.error = self._request, error
         request.on_accepted(os.getpid(), clock.monotonic())
         tracer = private_api.tracer_of(self._task, hostname=request.hostname, is_kept=False)
@@ -73,41 +75,41 @@ class _Trial:
         Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         return (info.state, info.retval) if info else (result, text)
 
-    def succeed(self) -> None:
+    def check_success(self) -> None:
         result = self._request.id, 1, 2
-        _expect((self._traced(), self._backend.state), ((result, repr(result)), states.SUCCESS))
+        _expect((self._run_tracer(), self._backend.state), ((result, repr(result)), states.SUCCESS))
 
-    def fail(self) -> None:
+    def check_failure(self) -> None:
         error = LookupError()
-        _expect((self._traced(error), self._backend.state), ((states.FAILURE, error), states.FAILURE))
+        _expect((self._run_tracer(error), self._backend.state), ((states.FAILURE, error), states.FAILURE))
 
-    def reject(self) -> None:
+    def check_reject(self) -> None:
         error = Reject(requeue=True)
-        _expect((self._traced(error), self._requeued), ((states.REJECTED, error), True))
+        _expect((self._run_tracer(error), self._requeued), ((states.REJECTED, error), True))
 
-    def time_out(self) -> None:
+    def check_timeout(self) -> None:
         _, soft = self._request.time_limits
         self._request.on_timeout(True, soft)
-        untraced_outcomes.time_out(self._request, TimeLimitExceeded(1))
+        untraced_outcomes.report_timeout(self._request, TimeLimitExceeded(1))
         _expect(self._backend.state, states.FAILURE)
 
-    def lose(self) -> None:
-        self._request.on_failure(untraced_outcomes.info_of(WorkerLostError()))
+    def check_worker_lost(self) -> None:
+        self._request.on_failure(untraced_outcomes.to_exception_info(WorkerLostError()))
         _expect(self._backend.state, states.FAILURE)
 
-    def revoke(self) -> None:
+    def check_revoke(self) -> None:
         _expect(private_api.context_of(self._request).id, self._request.id)
         private_api.announce_revoked(self._request, "revoked")
         _expect(self._backend.state, states.REVOKED)
 
 
-_PARTS: dict[str, Callable[[_Trial], None]] = {
-    "tracer, for a task that succeeds": _Trial.succeed,
-    "tracer, for a task that fails": _Trial.fail,
-    "tracer, for a task that is rejected": _Trial.reject,
-    "Request.on_timeout": _Trial.time_out,
-    "Request.on_failure": _Trial.lose,
-    "Request, for a task that is revoked": _Trial.revoke,
+_CHECKS_BY_PART: dict[str, Callable[[_TrialDelivery], None]] = {
+    "tracer, for a task that succeeds": _TrialDelivery.check_success,
+    "tracer, for a task that fails": _TrialDelivery.check_failure,
+    "tracer, for a task that is rejected": _TrialDelivery.check_reject,
+    "Request.on_timeout": _TrialDelivery.check_timeout,
+    "Request.on_failure": _TrialDelivery.check_worker_lost,
+    "Request, for a task that is revoked": _TrialDelivery.check_revoke,
 }
 
 
@@ -118,7 +120,9 @@ def _expect(found: object, expected: object) -> None:
 
 def run() -> None:
     """Raise CommandError unless Celery behaves as this package expects."""
-    with _running:  # a second worker in this process must not mute the signals of the first one's tasks
+    with (
+        _self_test_lock
+    ):  # a second worker in this process must not mute the signals of the first one's tasks
         _run_once()
 
 
@@ -133,16 +137,16 @@ def _run_once() -> None:
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
             )
-            private_api.try_set_up(app)
-            for name, use in _PARTS.items():
+            private_api.verify_setup_api(app)
+            for name, use in _CHECKS_BY_PART.items():
                 part = "Request"
-                trial = _Trial(app)
+                trial = _TrialDelivery(app)
                 part = name
                 use(trial)
     except Exception as error:
         raise CommandError(
             f"Celery {celery.__version__} failed the worker's self-test in its {part} ({error!r}), so tasks "
-            f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED}". If you have such a '
+            f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED_VERSIONS}". If you have such a '
             "version, look for code that patches Celery."
         ) from error
     finally:

@@ -22,9 +22,9 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from django_backwave.store.reads.lookups import SILENCE
+from django_backwave.store.reads.lookups import MAX_SILENCE_SECONDS
 from django_backwave.store.running import celery_marks as store
-from django_backwave.worker.add_on import AddOn, Swept
+from django_backwave.worker.add_on import AddOn, SweepResult
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
@@ -33,31 +33,33 @@ logger = get_logger("celery")
 
 def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
     """Store REVOKED for those of these jobs that were asked to stop, and whose worker is silent."""
-    if jobs := list(_with_silent_worker(using).filter(pk__in=job_ids).readable()):
+    if jobs := list(_cancelled_jobs_of_silent_workers(using).filter(pk__in=job_ids).readable()):
         discovery.discover_if_possible()  # a task may have a result backend of its own
     for job in jobs:
         try:
-            with shards.in_database(shards.known(using)):
-                _store_result(Message.of_row(job).request())
+            with shards.in_database(shards.alias_if_sharded(using)):
+                _store_revoked_result(Message.from_job(job).request())
         except Exception:  # the result is stored again when the job's lease expires
-            logger.exception(untraced_outcomes.NOT_STORED, job.pk)
+            logger.exception(untraced_outcomes.NOT_STORED_MESSAGE, job.pk)
 
 
-def _with_silent_worker(using: str) -> Any:
-    return store.asked_to_stop_unheard(since=clock.after(clock.read(using), -SILENCE), using=using)
+def _cancelled_jobs_of_silent_workers(using: str) -> Any:
+    return store.cancel_requests_on_silent_workers(
+        since=clock.add_seconds(clock.read(using), -MAX_SILENCE_SECONDS), using=using
+    )
 
 
-def _store_result(request: Any) -> None:
+def _store_revoked_result(request: Any) -> None:
     backend = request.task.backend
     # A worker may die after its task's result is stored, and before the job's outcome is.
-    if request.store_errors and project.state_of(backend, request.id) not in states.READY_STATES:
+    if request.store_errors and project.result_state(backend, request.id) not in states.READY_STATES:
         # Not mark_as_revoked(), which would count the task in its chord a second time.
         error = TaskRevokedError("revoked")
         backend.store_result(request.id, error, states.REVOKED, request=private_api.context_of(request))
 
 
 def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:
-    return [store.asked_to_stop(using=using)]
+    return [store.leases_with_cancel_request(using=using)]
 
 
 class SilentWorkerSweep(AddOn):
@@ -68,12 +70,14 @@ class SilentWorkerSweep(AddOn):
         self.sweeps_for = _find_cancel_requests
         self._reported: set[AttemptKey] = set()
 
-    def sweep(self) -> Swept:
+    def sweep(self) -> SweepResult:
         """Have the reporter thread store the results, so that a slow result backend delays no claim."""
         using = self.runtime.using
-        found = {AttemptKey(*row) for row in _with_silent_worker(using).values_list("pk", "attempt")}
+        found = {
+            AttemptKey(*row) for row in _cancelled_jobs_of_silent_workers(using).values_list("pk", "attempt")
+        }
         if job_ids := [key.job_id for key in found - self._reported]:
             report = partial(store_revoked, job_ids, using=using)
             self.runtime.reporter.put(lambda signaller: signaller.call(report))
         self._reported = found
-        return Swept()
+        return SweepResult()

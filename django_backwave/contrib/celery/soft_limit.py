@@ -14,11 +14,11 @@ def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> Abstrac
     """Return a context manager for a task's soft limit. As in Celery, only the main thread gets one."""
     if not seconds or threading.current_thread() is not threading.main_thread():
         return nullcontext()
-    return _interrupting(seconds, exceeded)
+    return _interrupt_after(seconds, exceeded)
 
 
 @contextmanager
-def _interrupting(seconds: float, exceeded: Callable[[], object]) -> Iterator[None]:
+def _interrupt_after(seconds: float, exceeded: Callable[[], object]) -> Iterator[None]:
     is_over, end = False, clock.monotonic() + float(seconds)
 
     def interrupt(*_: object) -> None:
@@ -28,7 +28,7 @@ def _interrupting(seconds: float, exceeded: Callable[[], object]) -> Iterator[No
             exceeded()
             raise SoftTimeLimitExceeded
 
-    with system.interrupting(interrupt, after=float(seconds)):
+    with system.interrupt_after(interrupt, after=float(seconds)):
         try:
             yield
         finally:

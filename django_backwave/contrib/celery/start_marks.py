@@ -12,24 +12,26 @@ from django_backwave.store.running import celery_marks as store
 from django_backwave.worker.database import session_changes
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     succeeded: AttemptKey | None = None
 
 
-_thread = _Thread()
+_thread_state = _ThreadState()
 
 
-@session_changes.ours()
-def mark(context: JobContext) -> bool:
+@session_changes.untracked()
+def mark_start(context: JobContext) -> bool:
     """Write the start mark. Return False, and so forbid the start, after a lost lease or a cancel request."""
     key, using = context._claimed.key, context.database
-    start = partial(store.start, key, after=_thread.succeeded, worker=context._worker, using=using)
+    start = partial(
+        store.mark_started, key, after=_thread_state.succeeded, worker=context._worker, using=using
+    )
     database = connections[using]
     if database.in_atomic_block and database.vendor != "sqlite":  # an AROUND hook has opened a transaction
-        return connection.by_sender(start)
+        return connection.call_in_sender_thread(start)
     return start()
 
 
-def note_success(context: JobContext) -> None:
+def remember_success(context: JobContext) -> None:
     """Remember that this attempt succeeded, so that the thread's next start mark can record that too."""
-    _thread.succeeded = context._claimed.key
+    _thread_state.succeeded = context._claimed.key

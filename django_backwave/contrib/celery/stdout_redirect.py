@@ -14,14 +14,14 @@ from contextlib import suppress
 from typing import Any, TextIO
 
 #: The name of Celery's logger for redirected output.
-REDIRECTED = "celery.redirected"
+REDIRECT_LOGGER_NAME = "celery.redirected"
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     is_copying = False  # a handler that fails prints its error, which must not be copied in turn
 
 
-_thread = _Thread()
+_thread_state = _ThreadState()
 
 
 class _CopyingStream:
@@ -40,12 +40,12 @@ class _CopyingStream:
 
     def write(self, text: str) -> int:
         written = self._stream.write(text)
-        if text.strip() and not _thread.is_copying:
-            _thread.is_copying = True
+        if text.strip() and not _thread_state.is_copying:
+            _thread_state.is_copying = True
             try:
                 self._log(text.rstrip("\n"))
             finally:
-                _thread.is_copying = False
+                _thread_state.is_copying = False
         return written
 
     def writelines(self, lines: Iterable[str]) -> None:
@@ -53,7 +53,7 @@ class _CopyingStream:
             self.write(line)
 
     def _log(self, text: str) -> None:
-        logger = logging.getLogger(REDIRECTED)
+        logger = logging.getLogger(REDIRECT_LOGGER_NAME)
         if not logger.isEnabledFor(self._level):
             return
         record = logger.makeRecord(logger.name, self._level, "", 0, text, (), None)

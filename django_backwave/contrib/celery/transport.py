@@ -11,25 +11,27 @@ from kombu import serialization
 from kombu.transport import memory
 
 #: The suffix of the names of the exchanges and queues for remote commands.
-_REMOTE = ".pidbox"
+_REMOTE_CONTROL_SUFFIX = ".pidbox"
 
 
 @cache
-def _ours(module: str) -> Any:
+def _lazy_module(module: str) -> Any:
     """Import a module of this package on first use, because it needs Django's models."""
     return import_module(f"django_backwave.contrib.celery.{module}")
 
 
-def _control(function: str, argument: Any) -> Any:
-    return _ours("connection").outside_the_loop(partial(getattr(_ours("control"), function), argument))
+def _call_control(function: str, argument: Any) -> Any:
+    return _lazy_module("connection").call_outside_event_loop(
+        partial(getattr(_lazy_module("control"), function), argument)
+    )
 
 
-def _refusal(text: str) -> Exception:
-    error: Exception = _ours("control").NotSupported(text)
+def _not_supported_error(text: str) -> Exception:
+    error: Exception = _lazy_module("control").NotSupported(text)
     return error
 
 
-class _Declared:
+class _LazyDeclareResult:
     """Replaces kombu's result tuple. It counts lazily, because Celery declares a queue before it sends."""
 
     consumer_count = 0
@@ -39,7 +41,7 @@ class _Declared:
 
     @cached_property
     def message_count(self) -> int:
-        return int(_control("size", self.queue))
+        return int(_call_control("count_due_tasks", self.queue))
 
     def __getitem__(self, index: int | slice) -> Any:
         if index == 0:  # kombu reads this to learn the generated name of an unnamed queue
@@ -58,35 +60,39 @@ class Channel(memory.Channel):  # type: ignore[misc]
         if "task" in headers and "id" in headers:
             properties = {key: each for key, each in message["properties"].items() if key != "delivery_info"}
             for queue in self._queues_of(exchange, routing_key):
-                _ours("sending").send(
-                    _ours("messages").Message(queue, message["body"], *kind, headers, properties)
+                _lazy_module("sending").send(
+                    _lazy_module("messages").Message(queue, message["body"], *kind, headers, properties)
                 )
-            _ours("other_brokers").note_ours(headers["id"])
-        elif exchange.endswith(_REMOTE):
-            self._command(serialization.loads(message["body"], *kind, accept={kind[0]}))
-        elif exchange != _ours("project").setting("event_exchange"):
-            raise _refusal("backwave:// takes only Celery's tasks of protocol 2. Leave out task_protocol.")
+            _lazy_module("other_brokers").record_sent_task(headers["id"])
+        elif exchange.endswith(_REMOTE_CONTROL_SUFFIX):
+            self._handle_remote_command(serialization.loads(message["body"], *kind, accept={kind[0]}))
+        elif exchange != _lazy_module("project").setting("event_exchange"):
+            raise _not_supported_error(
+                "backwave:// takes only Celery's tasks of protocol 2. Leave out task_protocol."
+            )
 
     def _queues_of(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
         if not self._has_bindings:  # bindings are per process, and Celery declares only the routed queue
-            for queue in list(_ours("project").app().amqp.queues.values()):
+            for queue in list(_lazy_module("project").app().amqp.queues.values()):
                 queue(self).declare()
             self._has_bindings = True
         if self.typeof(exchange).type == "fanout":
-            raise _refusal(
+            raise _not_supported_error(
                 f"{exchange!r} is a broadcast, but a job runs on one worker. Use one queue per worker."
             )
         if not (queues := self._lookup(exchange, routing_key)):
-            raise _refusal(f"No queue is bound to {exchange!r} by {routing_key!r}. Add one to task_queues.")
+            raise _not_supported_error(
+                f"No queue is bound to {exchange!r} by {routing_key!r}. Add one to task_queues."
+            )
         return sorted(queues)
 
-    def _command(self, command: dict[str, Any]) -> None:
-        for reply in _control("answer", command):
+    def _handle_remote_command(self, command: dict[str, Any]) -> None:
+        for reply in _call_control("execute_remote_command", command):
             to = command["reply_to"]["exchange"], command["reply_to"]["routing_key"]
             kind, encoding, body = serialization.dumps(
-                reply, _ours("project").app().control.mailbox.serializer
+                reply, _lazy_module("project").app().control.mailbox.serializer
             )
             made = self.prepare_message(body, None, kind, encoding, {"ticket": command["ticket"]})
             super().basic_publish(made, *to)
@@ -95,31 +101,37 @@ class Channel(memory.Channel):  # type: ignore[misc]
         """Declare a queue, and return its number of due tasks. A passive declaration only asks for that."""
         declared = super().queue_declare(queue, **options)
         if passive:
-            return declared._replace(message_count=_control("size", queue))
-        return _Declared(declared.queue)
+            return declared._replace(message_count=_call_control("count_due_tasks", queue))
+        return _LazyDeclareResult(declared.queue)
 
     def queue_purge(self, queue: str, **options: Any) -> Any:
         """Cancel the tasks that wait."""
-        return super().queue_purge(queue, **options) if queue.endswith(_REMOTE) else _control("purge", queue)
+        return (
+            super().queue_purge(queue, **options)
+            if queue.endswith(_REMOTE_CONTROL_SUFFIX)
+            else _call_control("purge", queue)
+        )
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> Any:
         """Refuse to consume, except from the reply queues of remote commands."""
-        if not (queue.endswith(_REMOTE) and ".reply." in queue):
-            raise _refusal(
+        if not (queue.endswith(_REMOTE_CONTROL_SUFFIX) and ".reply." in queue):
+            raise _not_supported_error(
                 "celery worker and Flower can't read backwave://. Start manage.py backwave_worker."
             )
         return super().basic_consume(queue, *args, **options)
 
     def basic_get(self, queue: str, *args: Any, **options: Any) -> Any:
         """Raise an error, because the inherited method would wrongly report an empty queue."""
-        raise _refusal("Only manage.py backwave_worker can take tasks from backwave://.")
+        raise _not_supported_error("Only manage.py backwave_worker can take tasks from backwave://.")
 
     @property
     def client(self) -> SimpleNamespace:
         """Imitates the Redis client, from which projects read a queue's length and its messages."""
         return SimpleNamespace(
-            llen=partial(_control, "size"),
-            lrange=lambda queue, first, last: _control("listed", queue)[first : last + 1 or None],
+            llen=partial(_call_control, "count_due_tasks"),
+            lrange=lambda queue, first, last: _call_control("list_due_messages", queue)[
+                first : last + 1 or None
+            ],
         )
 
 

@@ -25,11 +25,11 @@ from django_backwave.store.running import celery_marks as store
 
 logger = get_logger("celery")
 
-NOT_STORED = "action=result_not_stored job=%s: its result stays as it was"
-_HOOK_FAILED = "action=failure_hook_failed name=%s task=%s"
+NOT_STORED_MESSAGE = "action=result_not_stored job=%s: its result stays as it was"
+_HOOK_FAILED_MESSAGE = "action=failure_hook_failed name=%s task=%s"
 
 
-def info_of(error: BaseException) -> Any:
+def to_exception_info(error: BaseException) -> Any:
     """Wrap an exception in the ``ExceptionInfo`` that Celery's pool passes to a request."""
     try:
         raise error
@@ -38,7 +38,7 @@ def info_of(error: BaseException) -> Any:
 
 
 @contextmanager
-def despite_hooks(request: Any) -> Iterator[None]:
+def tolerate_hook_errors(request: Any) -> Iterator[None]:
     """Wrap the storing of a failure. Once it is stored, errors from errbacks and hooks are only logged.
 
     Otherwise the job would get another attempt, which would call all of them again.
@@ -46,56 +46,56 @@ def despite_hooks(request: Any) -> Iterator[None]:
     try:
         yield
     except Exception:
-        state = project.state_of(request.task.backend, request.id)
+        state = project.result_state(request.task.backend, request.id)
         if request.store_errors and state not in (None, states.FAILURE):
             raise
-        logger.exception(_HOOK_FAILED, request.name, request.id)
+        logger.exception(_HOOK_FAILED_MESSAGE, request.name, request.id)
 
 
 def store_failure(request: Any, error: BaseException) -> None:
     """Make the result FAILURE, which also calls errbacks and fails a chord, and send ``task_failure``."""
-    info = info_of(error)
+    info = to_exception_info(error)
     stored = {"request": private_api.context_of(request), "store_result": request.store_errors}
-    with despite_hooks(request):
+    with tolerate_hook_errors(request):
         request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
-    _send_failure(request, error, info)
+    _send_failure_signal(request, error, info)
 
 
-def time_out(request: Any, error: TimeLimitExceeded) -> None:
+def report_timeout(request: Any, error: TimeLimitExceeded) -> None:
     """Report a hard time limit to a request. Celery's pool calls two methods, and each stores the failure."""
-    [seconds], info, is_sent = error.args, info_of(error), False
+    [seconds], info, is_sent = error.args, to_exception_info(error), False
     request.time_start = request.app.now().timestamp() - seconds  # for hooks that log a duration
     if type(request).on_timeout is Request.on_timeout:
-        with despite_hooks(request):
+        with tolerate_hook_errors(request):
             request.on_timeout(False, seconds)
             is_sent = VERSION >= (5, 7)
         if not is_sent:
-            _send_failure(request, error, info)
-        with despite_hooks(request):
+            _send_failure_signal(request, error, info)
+        with tolerate_hook_errors(request):
             request.on_failure(info, return_ok=True)  # with return_ok, this doesn't store the failure again
         return
     try:
         request.on_timeout(False, seconds)  # the project's override may not store the failure
     except Exception:
-        logger.exception(_HOOK_FAILED, request.name, request.id)
-    with despite_hooks(request):
+        logger.exception(_HOOK_FAILED_MESSAGE, request.name, request.id)
+    with tolerate_hook_errors(request):
         request.on_failure(info)
 
 
-def _send_failure(request: Any, error: BaseException, info: Any) -> None:
+def _send_failure_signal(request: Any, error: BaseException, info: Any) -> None:
     call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     signals.task_failure.send(
         request.task, **call, exception=error, traceback=error.__traceback__, einfo=info
     )
 
 
-def lift_revoke(request: Any) -> None:
+def clear_revoked_state(request: Any) -> None:
     """Clear a REVOKED state from before a requeue, which would stop the step that inherits this task's id."""
-    if project.state_of(backend := request.task.backend, request.id) == states.REVOKED:
+    if project.result_state(backend := request.task.backend, request.id) == states.REVOKED:
         backend.store_result(request.id, None, states.STARTED, request=private_api.context_of(request))
 
 
-def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
+def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
     """Store REVOKED as the result of cancelled jobs, and FAILURE as the result of dead letters.
 
     If the result backend is unreachable, a result stays unchanged. To update it later, requeue and cancel its
@@ -105,17 +105,19 @@ def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
     if found := list(jobs.readable()):
         discovery.discover_if_possible()
-    requeued = store.marked(store.REQUEUED, [job.pk for job in found], using=using)
+    requeued = store.read_marked_attempts(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
-            with shards.in_database(shards.known(using)):  # errbacks and a chord's body stay in the shard
-                _end_result(job, killed=killed, requeued=job.pk in requeued)
+            with shards.in_database(
+                shards.alias_if_sharded(using)
+            ):  # errbacks and a chord's body stay in the shard
+                _store_final_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # an unreachable result backend must not keep an operator from cancelling
-            logger.exception(NOT_STORED, job.pk)
+            logger.exception(NOT_STORED_MESSAGE, job.pk)
 
 
-def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:
-    app, message, cancelled = project.app(), Message.of_row(job), job.state == JobState.CANCELLED
+def _store_final_result(job: Job, *, killed: bool, requeued: bool) -> None:
+    app, message, cancelled = project.app(), Message.from_job(job), job.state == JobState.CANCELLED
     error = GiveUp(job.cause) if job.name in app.tasks else NotRegistered(job.name)
     try:
         request = message.request(requeued=requeued)
@@ -133,5 +135,5 @@ def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:
         else:
             reason = "revoked"
         private_api.announce_revoked(request, reason)
-    elif project.state_of(request.task.backend, message.id) != states.SUCCESS:
+    elif project.result_state(request.task.backend, message.id) != states.SUCCESS:
         store_failure(request, error)

@@ -5,25 +5,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
 #: Marks a name in the rotation as the lanes of a queue. No queue's name contains this character.
-_LANES = "\0"
+_LANES_PREFIX = "\0"
 
 
-def lanes_of(queue: str) -> str:
+def lanes_name_for(queue: str) -> str:
     """Return the name that represents a queue's lanes in the rotation."""
-    return _LANES + queue
+    return _LANES_PREFIX + queue
 
 
-def is_lanes(name: str) -> bool:
+def is_lanes_name(name: str) -> bool:
     """Whether a name stands for the lanes of a queue."""
-    return name.startswith(_LANES)
+    return name.startswith(_LANES_PREFIX)
 
 
 def queue_of(name: str) -> str:
     """Return the queue that a name in the rotation refers to."""
-    return name.removeprefix(_LANES)
+    return name.removeprefix(_LANES_PREFIX)
 
 
-class Rotation:
+class QueueRotation:
     """A round-robin of the queues that are believed to have due jobs.
 
     The rotation is only a hint: an empty claim removes a queue, and a scan adds any that are missing.
@@ -57,7 +57,7 @@ class Rotation:
     @property
     def lanes_are_next(self) -> bool:
         """Whether the next claim is from lanes."""
-        return is_lanes(next(self._in_order(), ""))
+        return is_lanes_name(next(self._in_order(), ""))
 
     def next(self) -> str:
         """Return the queue whose turn it is, and move that queue to the end of the rotation."""
@@ -65,19 +65,19 @@ class Rotation:
         self._turns.move_to_end(name)
         return name
 
-    def others(self, count: int) -> tuple[str, ...]:
+    def following_queues(self, count: int) -> tuple[str, ...]:
         """Return up to ``count`` queues that follow the one from ``next()``, stopping at any lanes entry."""
         last = next(reversed(self._turns))
         names = (name for name in self._in_order() if name != last)
-        return tuple(islice(takewhile(lambda name: not is_lanes(name), names), count))
+        return tuple(islice(takewhile(lambda name: not is_lanes_name(name), names), count))
 
-    def served(self, names: Iterable[str]) -> None:
+    def mark_served(self, names: Iterable[str]) -> None:
         """Move queues to the end of the rotation, because they had their turn in another queue's claim."""
         for name in names:
             if name in self._turns:
                 self._turns.move_to_end(name)
 
-    def resume(self, name: str) -> None:
+    def move_to_front(self, name: str) -> None:
         """Move a queue back to the front, because its claim skipped jobs that found no free slot."""
         if name in self._turns:
             self._turns.move_to_end(name, last=False)

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from django_backwave.core.outcome import timed_out
-from django_backwave.core.protocol import Command, Overdue, Report, StopHandler, StopReason
+from django_backwave.core.outcome import timeout_outcome
+from django_backwave.core.protocol import Command, Report, ReportOverdue, StopHandler, StopReason
 from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds that a handler gets to stop after its timeout, before it is reported as timed out anyway.
@@ -15,7 +15,7 @@ NEVER = float("inf")
 
 
 @dataclass(slots=True)
-class Held:
+class HeldAttempt:
     """An attempt that this worker holds. All times are monotonic seconds."""
 
     key: AttemptKey
@@ -29,13 +29,13 @@ class Held:
     timeout: float = 0.0
     began_at: float = 0.0
     alarm_at: float = NEVER  # first the end of the timeout, and then the end of TIMEOUT_GRACE
-    stopped_for_time_out: bool = False
+    stopped_for_timeout: bool = False
     failed_alone_at: float = NEVER  # when a settle with only this report first failed
     blamed_at: float = NEVER  # when the report first failed again after another report had been written
     suspect: bool = False  # the report has kept failing alone for the length of the lease
 
 
-class Holding:
+class HeldAttempts:
     """The attempts that a worker holds. Each is in one of three stages.
 
     - ``running``: the handler's code may be running, or the attempt waits for a slot.
@@ -48,22 +48,22 @@ class Holding:
 
     def __init__(self, stack_of: Callable[[AttemptKey], str] | None = None) -> None:
         self._stack_of = stack_of
-        self.running: dict[AttemptKey, Held] = {}
-        self.buffered: dict[AttemptKey, Held] = {}
-        self.settling: dict[AttemptKey, Held] = {}
+        self.running: dict[AttemptKey, HeldAttempt] = {}
+        self.buffered: dict[AttemptKey, HeldAttempt] = {}
+        self.settling: dict[AttemptKey, HeldAttempt] = {}
         self.trailing: dict[AttemptKey, Claimed] = {}
         self.overdue: set[AttemptKey] = set()
-        self._timed: dict[AttemptKey, Held] = {}  # the running attempts that have a timeout alarm
+        self._timed: dict[AttemptKey, HeldAttempt] = {}  # the running attempts that have a timeout alarm
         self._none_lapses_before = NEVER
 
-    def __iter__(self) -> Iterator[Held]:
+    def __iter__(self) -> Iterator[HeldAttempt]:
         return chain(self.running.values(), self.buffered.values(), self.settling.values())
 
     def __contains__(self, key: AttemptKey) -> bool:
         """Whether an attempt is held, or its code is still running."""
         return key in self.running or key in self.buffered or key in self.settling or key in self.trailing
 
-    def get(self, key: AttemptKey) -> Held | None:
+    def get(self, key: AttemptKey) -> HeldAttempt | None:
         """Return the attempt with this key, in whichever stage it is."""
         return self.running.get(key) or self.buffered.get(key) or self.settling.get(key)
 
@@ -72,47 +72,47 @@ class Holding:
         return [*self.running, *self.buffered, *self.settling]
 
     @property
-    def busy(self) -> int:
+    def busy_count(self) -> int:
         """How many attempts have a slot or wait for one."""
         return len(self.running) + len(self.trailing)
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no attempt is held, and only overdue handlers still run."""
         return not (self.running or self.buffered or self.settling or len(self.trailing) > len(self.overdue))
 
-    def code_running(self) -> list[Claimed]:
+    def jobs_with_running_code(self) -> list[Claimed]:
         """Return the jobs whose code may still run."""
         return [*(held.job for held in self.running.values()), *self.trailing.values()]
 
     # Moving attempts from one stage to the next.
 
-    def add(self, held: Held) -> None:
+    def add(self, held: HeldAttempt) -> None:
         """Add a newly claimed attempt to ``running``."""
         self.running[held.key] = held
         self._none_lapses_before = min(self._none_lapses_before, held.lease_ends)
 
-    def drop(self, key: AttemptKey) -> Held:
+    def remove_running(self, key: AttemptKey) -> HeldAttempt:
         """Remove a running attempt, and return it."""
         self._timed.pop(key, None)
         return self.running.pop(key)
 
-    def ended(self, held: Held, report: Report, write_at: float) -> None:
+    def buffer_report(self, held: HeldAttempt, report: Report, write_at: float) -> None:
         """Move an attempt from ``running`` to ``buffered``, with its report."""
         held.report, held.write_at = report, write_at
-        self.buffered[held.key] = self.drop(held.key)
+        self.buffered[held.key] = self.remove_running(held.key)
 
-    def trail(self, key: AttemptKey) -> None:
+    def mark_trailing(self, key: AttemptKey) -> None:
         """Stop holding an attempt whose success is recorded, while its handler still runs."""
-        self.trailing[key] = self.drop(key).job
+        self.trailing[key] = self.remove_running(key).job
 
-    def sending(self, batch: Sequence[Held]) -> tuple[Report, ...]:
+    def begin_settling(self, batch: Sequence[HeldAttempt]) -> tuple[Report, ...]:
         """Move a batch from ``buffered`` to ``settling``, and return its reports."""
         for held in batch:
             self.settling[held.key] = self.buffered.pop(held.key)
         return tuple(held.report for held in batch if held.report is not None)
 
-    def unwritten(self, key: AttemptKey, write_at: float, *, in_doubt: bool) -> None:
+    def return_to_buffer(self, key: AttemptKey, write_at: float, *, in_doubt: bool) -> None:
         """Move a report back to ``buffered``. ``in_doubt``: its settle failed, but may have committed."""
         held = self.settling.pop(key)
         held.write_at = write_at
@@ -122,87 +122,87 @@ class Holding:
 
     # Leases.
 
-    def renewed(self, held: Held, lease_ends: float) -> None:
+    def extend_lease(self, held: HeldAttempt, lease_ends: float) -> None:
         """Move the end of a lease."""
         held.lease_ends = lease_ends
         self._none_lapses_before = min(self._none_lapses_before, lease_ends)
 
-    def lapsed(self, now: float) -> list[Command]:
+    def stop_lapsed_handlers(self, now: float) -> list[Command]:
         """Ask handlers to stop once their lease is over by the worker's clock, even in an outage (G10)."""
         if now < self._none_lapses_before:
             return []  # the usual case, kept cheap: a busy worker makes thousands of steps per second
         over = [
-            held for held in self.running.values() if held.lease_ends <= now and self._counts_on_lease(held)
+            held for held in self.running.values() if held.lease_ends <= now and self._relies_on_lease(held)
         ]
         for held in over:
             held.stopped_for_lease = True
-        ends = (held.lease_ends for held in self.running.values() if self._counts_on_lease(held))
+        ends = (held.lease_ends for held in self.running.values() if self._relies_on_lease(held))
         self._none_lapses_before = min(ends, default=NEVER)
         return [StopHandler(held.key, StopReason.LEASE_LOST) for held in over]
 
-    def next_lapse(self) -> float:
+    def next_lapse_at(self) -> float:
         """Return the earliest time at which ``stop_lapsed_handlers()`` may have a handler to stop."""
         return self._none_lapses_before if self.running else NEVER
 
     @staticmethod
-    def _counts_on_lease(held: Held) -> bool:
+    def _relies_on_lease(held: HeldAttempt) -> bool:
         return not (held.lost or held.stopped_for_lease)
 
     # Timeouts.
 
-    def began(self, key: AttemptKey, timeout: float, now: float) -> None:
+    def set_alarm(self, key: AttemptKey, timeout: float, now: float) -> None:
         """Set the alarm of a handler that has a timeout, in seconds."""
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
-    def retime(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
+    def move_alarm(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
         """Move the alarm of a handler, unless it has gone off."""
-        if (held := self.running.get(key)) is not None and not held.stopped_for_time_out:
+        if (held := self.running.get(key)) is not None and not held.stopped_for_timeout:
             self._timed[key] = held
             held.timeout, held.began_at, held.alarm_at = timeout, began_at, ends_at
 
-    def recount(self, key: AttemptKey, failures: int, max_attempts: int) -> None:
+    def update_failure_counts(self, key: AttemptKey, failures: int, max_attempts: int) -> None:
         """Update the failure counts that the report of an overdue handler would be based on."""
         if (held := self.running.get(key)) is not None:
             held.job = held.job._replace(failures=failures, max_attempts=max_attempts)
 
-    def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
+    def enforce_timeouts(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
         """Ask handlers to stop at their timeout; report those still running after ``TIMEOUT_GRACE``.
 
         ``stopping``: the shutdown has asked all handlers to stop. A shutdown is not a failure, so no further
         handler times out (G11).
         """
         commands: list[Command] = []
-        due = [held for held in self._alarmed(stopping=stopping) if held.alarm_at <= now]
+        due = [held for held in self._with_active_alarm(stopping=stopping) if held.alarm_at <= now]
         for held in due:
-            if held.stopped_for_time_out:
-                commands += self._give_up_on(held, now, random)
+            if held.stopped_for_timeout:
+                commands += self._report_overdue(held, now, random)
             else:
-                held.stopped_for_time_out = True
+                held.stopped_for_timeout = True
                 held.alarm_at = now + TIMEOUT_GRACE
                 commands.append(StopHandler(held.key, StopReason.TIMEOUT))
         return commands
 
-    def next_alarm(self, *, stopping: bool) -> float:
+    def next_alarm_at(self, *, stopping: bool) -> float:
         """Return when ``enforce_timeouts()`` next has something to do."""
-        return min((held.alarm_at for held in self._alarmed(stopping=stopping)), default=NEVER)
+        return min((held.alarm_at for held in self._with_active_alarm(stopping=stopping)), default=NEVER)
 
-    def _alarmed(self, *, stopping: bool) -> Iterator[Held]:
+    def _with_active_alarm(self, *, stopping: bool) -> Iterator[HeldAttempt]:
         for held in self._timed.values():
-            if held.stopped_for_time_out or not stopping:
+            if held.stopped_for_timeout or not stopping:
                 yield held
 
-    def _give_up_on(self, held: Held, now: float, random: Callable[[], float]) -> list[Command]:
+    def _report_overdue(self, held: HeldAttempt, now: float, random: Callable[[], float]) -> list[Command]:
         key = held.key
         stack = self._stack_of(key) if self._stack_of else ""
         report = Report(
             job=held.job,
-            outcome=timed_out(held.timeout, still_running=True, stack=stack),
+            outcome=timeout_outcome(held.timeout, still_running=True, stack=stack),
             jitter=random(),
             started_after=held.began_at - held.claimed_at,
         )
-        self.ended(held, report, now)
+        self.buffer_report(held, report, now)
         self.trailing[key] = held.job
         self.overdue.add(key)
         # Whatever the handler does from now on, no lease covers it.
-        return [Overdue(report), StopHandler(key, StopReason.LEASE_LOST)]
+        return [ReportOverdue(report), StopHandler(key, StopReason.LEASE_LOST)]

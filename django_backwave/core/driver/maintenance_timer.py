@@ -3,11 +3,11 @@
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from django_backwave.core.protocol import Chore, Command, ReleaseUnknown
+from django_backwave.core.protocol import Command, MaintenanceTask, ReleaseUnknown
 from django_backwave.core.work import AttemptKey
 
 
-class Timing(NamedTuple):
+class TaskTiming(NamedTuple):
     """When a maintenance task is due, in seconds."""
 
     every: float  # the approximate interval between runs
@@ -15,76 +15,77 @@ class Timing(NamedTuple):
     first: float  # the first run is within this time of the worker's start
 
 
-SWEEP = Chore("Sweep")
-PRUNE = Chore("Prune")
+SWEEP = MaintenanceTask("Sweep")
+PRUNE = MaintenanceTask("Prune")
 
 #: Every worker runs these tasks. ``worker/maintenance.py`` implements them.
-CHORES = {
-    SWEEP: Timing(every=4.0, again=0.0, first=0.0),
-    PRUNE: Timing(every=300.0, again=1.0, first=60.0),
+MAINTENANCE_TASKS = {
+    SWEEP: TaskTiming(every=4.0, again=0.0, first=0.0),
+    PRUNE: TaskTiming(every=300.0, again=1.0, first=60.0),
 }
 
 #: Seconds before a locked row is tried again.
-LOCKED_RETRY = 0.25
+LOCKED_RETRY_SECONDS = 0.25
 
 
-class Upkeep:
+class MaintenanceTimer:
     """Schedules maintenance tasks and ``ReleaseUnknown``. At most one of each is in progress."""
 
     def __init__(self, now: float, random: Callable[[], float]) -> None:
         """``random`` draws a number in [0, 1)."""
         self._random = random
-        self._under_way: set[Chore] = set()
+        self._under_way: set[MaintenanceTask] = set()
         self._due = {
-            task: now + timing.first * random() if timing.first else now for task, timing in CHORES.items()
+            task: now + timing.first * random() if timing.first else now
+            for task, timing in MAINTENANCE_TASKS.items()
         }
         self.releasing = False
         self._doubt_until = now
         self._release_wanted = False
         self._release_at = now
 
-    def chores(self, now: float) -> list[Chore]:
+    def start_due_tasks(self, now: float) -> list[MaintenanceTask]:
         """Mark the tasks that are due as in progress, and return them."""
         due = [task for task, at in self._due.items() if now >= at and task not in self._under_way]
         for task in due:
-            self._due[task] = now + CHORES[task].every * (0.75 + 0.5 * self._random())
+            self._due[task] = now + MAINTENANCE_TASKS[task].every * (0.75 + 0.5 * self._random())
             self._under_way.add(task)
         return due
 
-    def chores_at(self) -> list[float]:
+    def task_due_times(self) -> list[float]:
         """Return the due time of each task that is not in progress."""
         return [at for task, at in self._due.items() if task not in self._under_way]
 
-    def done(self, now: float, command: Chore | ReleaseUnknown, *, more: bool) -> None:
+    def record_done(self, now: float, command: MaintenanceTask | ReleaseUnknown, *, more: bool) -> None:
         """Record that a command has finished. ``more``: its batch was full, or rows were locked."""
-        if isinstance(command, Chore):
+        if isinstance(command, MaintenanceTask):
             self._under_way.discard(command)
             if more:
-                self._due[command] = now + CHORES[command].again
+                self._due[command] = now + MAINTENANCE_TASKS[command].again
         else:
             self.releasing = False
             if more:
-                self._release_wanted, self._release_at = True, now + LOCKED_RETRY
+                self._release_wanted, self._release_at = True, now + LOCKED_RETRY_SECONDS
 
-    def failed(self, command: Chore | ReleaseUnknown) -> None:
+    def record_failure(self, command: MaintenanceTask | ReleaseUnknown) -> None:
         """Record a failed command. A task waits for its next due time, and a release is retried."""
-        if isinstance(command, Chore):
+        if isinstance(command, MaintenanceTask):
             self._under_way.discard(command)
         else:
             self.releasing, self._release_wanted = False, True
 
     # Handing back the jobs of a claim whose reply was lost. This must not overlap another claim.
 
-    def doubt(self, until: float) -> None:
+    def record_unanswered_claim(self, until: float) -> None:
         """Record a claim that got no answer and may commit up to ``until``, and request a release."""
         self._doubt_until = until
         self._release_wanted = True
 
-    def in_doubt(self, now: float) -> bool:
+    def is_claim_in_doubt(self, now: float) -> bool:
         """Whether a claim whose answer was lost may still commit."""
         return now < self._doubt_until
 
-    def want_release(self) -> None:
+    def request_release(self) -> None:
         """Ask for a ``ReleaseUnknown`` as soon as one may be sent."""
         self._release_wanted = True
 
@@ -93,7 +94,7 @@ class Upkeep:
         """Whether a release is requested or in progress."""
         return self._release_wanted or self.releasing
 
-    def release(self, now: float, known: Collection[AttemptKey]) -> list[Command]:
+    def start_due_release(self, now: float, known: Collection[AttemptKey]) -> list[Command]:
         """Return a ``ReleaseUnknown`` if one is due. It spares the ``known`` attempts."""
         if not self._release_wanted or self.releasing or now < self._release_at:
             return []
@@ -101,7 +102,7 @@ class Upkeep:
         self.releasing = True
         return [ReleaseUnknown(frozenset(known))]
 
-    def release_at(self, now: float) -> list[float]:
+    def release_due_times(self, now: float) -> list[float]:
         """Return when the next release is due, as a list that is empty if none is waiting."""
         due = self._release_wanted and not self.releasing
         return [max(now, self._release_at)] if due else []

@@ -9,19 +9,19 @@ Names that the worker is unable to run count as paused, for this worker alone.
 
 from collections.abc import Iterable
 
-from django_backwave.core.driver.dispatch import is_lanes
-from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, Unable
+from django_backwave.core.driver.dispatch import is_lanes_name
+from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, UnableToRun
 from django_backwave.core.work import AttemptKey, Claimed
 
 #: While names are paused, a queue's search restarts at the head after ``RESTART_FACTOR`` times the duration
 #: of the last search, within the two bounds. Otherwise the worker would spend most of its time skipping a
 #: large backlog of paused jobs.
-LOOK_SHARE = 10
-LOOK_AGAIN = 30.0
-LOOK_CAP = 300.0
+RESTART_FACTOR = 10
+MIN_RESTART_SECONDS = 30.0
+MAX_RESTART_SECONDS = 300.0
 
 
-class Pauses:
+class PauseTracker:
     """The paused queues and names, which are unknown until the first heartbeat."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Pauses:
         self._began_at: dict[str, float] = {}  # when each queue's search began at its head
         self._again_at: dict[str, float] = {}  # when each queue's search restarts at its head
 
-    def learn(self, event: Paused | Unable) -> bool:
+    def update_from(self, event: Paused | UnableToRun) -> bool:
         """Store the queues and names that claims must skip, and return whether they have changed."""
         before = self.known, self.queues, self._names
         if isinstance(event, Paused):
@@ -44,21 +44,21 @@ class Pauses:
         names = tuple(sorted(self._paused | self._unable))
         if names != self._names:
             self._names = names
-            self.begin_again()
+            self.restart_searches()
         return before != (self.known, self.queues, names)
 
-    def begin_again(self) -> None:
+    def restart_searches(self) -> None:
         """Search every queue from its head again."""
         self._positions.clear()
         self._again_at.clear()
 
-    def covered(self, jobs: Iterable[Claimed]) -> list[AttemptKey]:
+    def paused_attempts(self, jobs: Iterable[Claimed]) -> list[AttemptKey]:
         """Return the attempt keys of the jobs whose queue or name is paused."""
         if not (self.queues or self._names):
             return []
         return [job.key for job in jobs if job.queue in self.queues or job.name in self._names]
 
-    def claim(
+    def build_claim(
         self,
         queue: str,
         limit: int,
@@ -73,7 +73,7 @@ class Pauses:
         ``start_after`` and ``more_queues`` are used only while no name is paused. Otherwise the claim covers
         this queue alone, and continues where its last search stopped.
         """
-        if is_lanes(queue):
+        if is_lanes_name(queue):
             return Claim(queue, limit, slots, self._names, unable=self._unable)
         if not self._names:
             return Claim(queue, limit, slots, start_after=start_after, more_queues=more_queues)
@@ -83,7 +83,7 @@ class Pauses:
             self._began_at[queue] = now
         return Claim(queue, limit, slots, self._names, self._positions.get(queue, ()))
 
-    def answered(self, event: ClaimAnswered) -> bool:
+    def record_answer(self, event: ClaimAnswered) -> bool:
         """Record how far a claim has searched; return whether it stopped before the end of the queue."""
         command = event.command
         if command.skip_names != self._names or not self._names:
@@ -91,6 +91,8 @@ class Pauses:
         self._positions[command.queue] = event.start_after
         if event.start_after != command.start_after or event.skipped:
             return True
-        rest = LOOK_SHARE * (event.now - self._began_at[command.queue])
-        self._again_at.setdefault(command.queue, event.now + min(max(LOOK_AGAIN, rest), LOOK_CAP))
+        rest = RESTART_FACTOR * (event.now - self._began_at[command.queue])
+        self._again_at.setdefault(
+            command.queue, event.now + min(max(MIN_RESTART_SECONDS, rest), MAX_RESTART_SECONDS)
+        )
         return False

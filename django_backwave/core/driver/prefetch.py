@@ -6,49 +6,53 @@ and rising slowly, and a job that has waited too long anyway is handed back.
 """
 
 #: Seconds within which a worker should have started the jobs that it prefetches.
-WITHIN = 0.1
+START_WITHIN_SECONDS = 0.1
 
 #: The most jobs that are prefetched, however quick they are.
-MOST = 490
+MAX_PREFETCHED = 490
 
 #: Seconds after which prefetched jobs that have not started are handed back.
-HAND_BACK_AFTER = 0.25
+HAND_BACK_SECONDS = 0.25
 
 #: The weight in the moving average of a run time that is above the average, and of one that is not.
-SLOWER = 0.3
-QUICKER = 0.1
+SLOWER_RUN_WEIGHT = 0.3
+QUICKER_RUN_WEIGHT = 0.1
 
 #: The average doesn't reflect long jobs that are still running, so only a share of the slots is counted.
 #: That share shrinks after an overestimate, down to ``MIN_SHARE``, and grows after each run.
-DOUBT = 0.5
-LEAST = 1 / 64
-TRUST = 1.01
+SHRINK_FACTOR = 0.5
+MIN_SHARE = 1 / 64
+GROWTH_FACTOR = 1.01
 
 
-class Prefetch:
+class PrefetchEstimator:
     """Estimates how many jobs a worker with ``concurrency`` slots should prefetch."""
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
         self._mean: float | None = None
         self._share = 1.0  # the share of the slots that no long job seems to hold
-        self._cold = concurrency  # each slot's first run is slower, because it also imports and connects
+        self._cold_runs_left = (
+            concurrency  # each slot's first run is slower, because it also imports and connects
+        )
 
-    def ran(self, seconds: float) -> None:
+    def record_run_time(self, seconds: float) -> None:
         """Record how long an attempt has held its slot."""
-        self._share = min(1.0, self._share * TRUST)
-        if self._mean is None or self._cold == 0:  # after the cold runs, start the average afresh
+        self._share = min(1.0, self._share * GROWTH_FACTOR)
+        if self._mean is None or self._cold_runs_left == 0:  # after the cold runs, start the average afresh
             self._mean = seconds
         else:
-            self._mean += (seconds - self._mean) * (SLOWER if seconds > self._mean else QUICKER)
-        self._cold -= 1
+            self._mean += (seconds - self._mean) * (
+                SLOWER_RUN_WEIGHT if seconds > self._mean else QUICKER_RUN_WEIGHT
+            )
+        self._cold_runs_left -= 1
 
-    def was_wrong(self) -> None:
+    def record_overestimate(self) -> None:
         """Record that prefetched jobs waited too long: prefetch none until a job ends, and then fewer."""
         self._mean = None
-        self._share = max(LEAST, self._share * DOUBT)
+        self._share = max(MIN_SHARE, self._share * SHRINK_FACTOR)
 
-    def lasts(self, jobs: int) -> float:
+    def seconds_to_run(self, jobs: int) -> float:
         """Return roughly how many seconds this many prefetched jobs will keep the slots busy."""
         return jobs * (self._mean or 0.0) / self._concurrency
 
@@ -57,4 +61,8 @@ class Prefetch:
         """How many jobs may be prefetched, in addition to those that have a slot."""
         if self._mean is None:
             return 0
-        return int(min(MOST, self._concurrency * self._share * WITHIN / max(self._mean, 1e-6)))
+        return int(
+            min(
+                MAX_PREFETCHED, self._concurrency * self._share * START_WITHIN_SECONDS / max(self._mean, 1e-6)
+            )
+        )

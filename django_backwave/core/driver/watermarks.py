@@ -10,9 +10,9 @@ from django_backwave.core.protocol import ClaimAnswered, QueuePosition
 
 #: A hint lasts ``HINT_LIFETIME_FACTOR`` times as long as the last claim from the queue's head took, within
 #: the two bounds.
-SHARE = 30
-FROM_THE_HEAD_EVERY = 1.0
-FROM_THE_HEAD_CAP = 15.0
+HINT_LIFETIME_FACTOR = 30
+MIN_HINT_SECONDS = 1.0
+MAX_HINT_SECONDS = 15.0
 
 
 class Watermarks:
@@ -28,15 +28,15 @@ class Watermarks:
             self.drop(queue)
         return tuple(self._positions.get(queue, {}).values())
 
-    def answered(self, event: ClaimAnswered) -> None:
+    def record_answer(self, event: ClaimAnswered) -> None:
         """Record where a claim stopped, if its first queue alone filled it. Otherwise drop the hint."""
         queue = event.command.queue
         if len(event.jobs) < event.command.limit or event.jobs[-1].queue != queue:
             self.drop(queue)
             return
         if queue not in self._until:
-            rest = SHARE * (event.now - event.sent_at)
-            self._until[queue] = event.now + min(max(FROM_THE_HEAD_EVERY, rest), FROM_THE_HEAD_CAP)
+            rest = HINT_LIFETIME_FACTOR * (event.now - event.sent_at)
+            self._until[queue] = event.now + min(max(MIN_HINT_SECONDS, rest), MAX_HINT_SECONDS)
         last = {job.priority: job for job in event.jobs}  # in queue order
         positions = self._positions.setdefault(queue, {})
         positions |= {number: QueuePosition(number, job.due_at, job.job_id) for number, job in last.items()}

@@ -8,15 +8,15 @@ from uuid import UUID
 from django_backwave.base.ids import new_id
 from django_backwave.core.work import Claimed
 from django_backwave.models import Log
-from django_backwave.worker.running.errors import storable
+from django_backwave.worker.running.errors import to_storable_text
 
 #: The most characters that are kept from the beginning and from the end of a log.
-HEAD = 8_000
-TAIL = 24_000
+HEAD_LENGTH = 8_000
+TAIL_LENGTH = 24_000
 
 #: The delay before a running attempt's new lines are written. A full log waits longer, as it costs more.
-SOON = 2.0
-WHEN_FULL = 5.0
+WRITE_DELAY_SECONDS = 2.0
+FULL_LOG_WRITE_DELAY_SECONDS = 5.0
 
 #: One lock for all logs, because most never get a line. Reentrant, because a finalizer may log under it.
 _lock = threading.RLock()
@@ -29,7 +29,7 @@ class AttemptLog:
     is_dropped = False
     size = 0  # characters after the head
     _head = ""
-    _left_out = 0
+    _omitted_lines = 0
 
     def __init__(
         self, job: Claimed, changed: Callable[["AttemptLog", float], None], *, keeps_all: bool
@@ -38,18 +38,18 @@ class AttemptLog:
         self._numbers = job.job_id, job.attempt, job.start_number
         self._changed, self._keeps_all = changed, keeps_all
         self._rest: list[str] = []
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     def add(self, text: str) -> None:
         """Append text. If the log grows too long, drop lines from its middle."""
-        if self.is_dropped or os.getpid() != self._process:  # in a fork, the lock may be held forever
+        if self.is_dropped or os.getpid() != self._pid:  # in a fork, the lock may be held forever
             return
         with _lock:
             self._rest.append(text)
             self.size += len(text)
-            if self.size > HEAD + 2 * TAIL:
-                self._shorten()
-        self._changed(self, WHEN_FULL if self._left_out else SOON)
+            if self.size > HEAD_LENGTH + 2 * TAIL_LENGTH:
+                self._drop_middle_lines()
+        self._changed(self, FULL_LOG_WRITE_DELAY_SECONDS if self._omitted_lines else WRITE_DELAY_SECONDS)
 
     def end(self, *, succeeded: bool) -> None:
         """Have the log written or deleted immediately. A handler that is overdue may still add to it."""
@@ -60,10 +60,10 @@ class AttemptLog:
     def text(self) -> str:
         """Return the kept text, in a form that every database can store."""
         with _lock:
-            if self.size > (TAIL if self._left_out else HEAD + TAIL):
-                self._shorten()
-            gap = f"[… {self._left_out:,} lines left out …]\n" if self._left_out else ""
-            return storable("".join([self._head, gap, *self._rest]))
+            if self.size > (TAIL_LENGTH if self._omitted_lines else HEAD_LENGTH + TAIL_LENGTH):
+                self._drop_middle_lines()
+            gap = f"[… {self._omitted_lines:,} lines left out …]\n" if self._omitted_lines else ""
+            return to_storable_text("".join([self._head, gap, *self._rest]))
 
     def row(self) -> Log:
         """Return the row to write."""
@@ -73,12 +73,12 @@ class AttemptLog:
             id=self.row_id, job_id=job_id, attempt=attempt, start_number=start_number, text=self.text()
         )
 
-    def _shorten(self) -> None:
+    def _drop_middle_lines(self) -> None:
         rest, self._rest = self._rest, []
         text = "".join(rest)
-        head_ends = 0 if self._left_out else text.rfind("\n", 0, HEAD) + 1
-        tail_begins = text.find("\n", len(text) - TAIL - 1) + 1
+        head_ends = 0 if self._omitted_lines else text.rfind("\n", 0, HEAD_LENGTH) + 1
+        tail_begins = text.find("\n", len(text) - TAIL_LENGTH - 1) + 1
         self._head += text[:head_ends]
-        self._left_out += text.count("\n", head_ends, tail_begins)
+        self._omitted_lines += text.count("\n", head_ends, tail_begins)
         self._rest.insert(0, text[tail_begins:])
         self.size = len(text) - tail_begins

@@ -16,41 +16,47 @@ from django.utils.log import AdminEmailHandler
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client import registry
 from django_backwave.features.logs import text
-from django_backwave.worker.running.state import running
+from django_backwave.worker.running.state import running_job
 
 #: These loggers report each attempt's start and end, which the job's page shows anyway.
-_LEFT_OUT = ("django_backwave.worker", "django.tasks", "django_tasks", "celery.app.trace", "celery.worker")
+_IGNORED_LOGGERS = (
+    "django_backwave.worker",
+    "django.tasks",
+    "django_tasks",
+    "celery.app.trace",
+    "celery.worker",
+)
 
 #: Tests enable INFO with this otherwise unused level. It marks records that only the job's log may get.
-_ONLY_FOR_THE_LOG = logging.INFO - 1
+_CAPTURE_ONLY_LEVEL = logging.INFO - 1
 
 #: Functions that are called before a job's log record goes to the project's log handlers.
 before_handlers: list[Callable[[], None]] = []
 
 
-def in_worker() -> None:
+def start_capturing() -> None:
     """Start capturing in a worker. Call it after Celery's logging setup, or it overrides ``--loglevel``."""
-    _wrap()
-    for logger in [] if logging.root.handlers else _without_set_up():
+    _patch_call_handlers()
+    for logger in [] if logging.root.handlers else _unconfigured_job_loggers():
         logger.setLevel(logging.INFO)
 
 
 @contextmanager
-def in_test() -> Iterator[None]:
+def capture_in_test() -> Iterator[None]:
     """Capture what a worker would. The test's own log handlers get no more records than before."""
-    _wrap()
-    loggers = _without_set_up()
+    _patch_call_handlers()
+    loggers = _unconfigured_job_loggers()
     for logger in loggers:
-        logger.setLevel(_ONLY_FOR_THE_LOG)
+        logger.setLevel(_CAPTURE_ONLY_LEVEL)
     try:
         yield
     finally:
         for logger in loggers:
-            if logger.level == _ONLY_FOR_THE_LOG:
+            if logger.level == _CAPTURE_ONLY_LEVEL:
                 logger.setLevel(logging.NOTSET)
 
 
-def _without_set_up() -> list[logging.Logger]:
+def _unconfigured_job_loggers() -> list[logging.Logger]:
     """Return the loggers of the packages that define jobs, if the project has chosen no level for them.
 
     The loggers of libraries are left alone, because at INFO they log URLs that contain tokens.
@@ -62,28 +68,30 @@ def _without_set_up() -> list[logging.Logger]:
 
 
 @cache
-def _wrap() -> None:
+def _patch_call_handlers() -> None:
     original = logging.Logger.callHandlers
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
-        job, log = running.get()
+        job, log = running_job.get()
         if job is not None:
             # Formatters read the record's ``__dict__``. Values from the job's own ``extra`` take precedence.
             vars(record).setdefault("job_id", str(job.job_id))
             vars(record).setdefault("job_name", job.name)
-            if event := text.event_of(record):  # structlog's formatter prints only the event's entries
-                record.msg = event | {name: event.get(name, vars(record)[name]) for name in text.OF_JOB}
+            if event := text.structlog_event(record):  # structlog's formatter prints only the event's entries
+                record.msg = event | {
+                    name: event.get(name, vars(record)[name]) for name in text.JOB_ATTRIBUTES
+                }
             for function in before_handlers:
                 function()
-        if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _ONLY_FOR_THE_LOG:
+        if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
             original(self, record)  # first, because the handlers' filters may remove secrets from the record
         if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
-            log.add(text.of(_filtered(self, record)))
+            log.add(text.format_record(_apply_handler_filters(self, record)))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
 
 
-def _filtered(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:
+def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:
     """Apply the log handlers' filters, which may remove secrets, to a record below all handlers' levels.
 
     The filters of Django's mail handler are skipped, because they usually count records to limit the mails.
@@ -103,4 +111,4 @@ def _filtered(logger: logging.Logger, record: logging.LogRecord) -> logging.LogR
 
 
 def _is_about_attempt(record: logging.LogRecord) -> bool:
-    return reporting_attempt.get() or record.name.startswith(_LEFT_OUT)
+    return reporting_attempt.get() or record.name.startswith(_IGNORED_LOGGERS)

@@ -9,19 +9,19 @@ from django_backwave.models import Attempt, Log, Worker
 from django_backwave.store.database import clock
 
 #: The time within which a healthy worker writes the log of an attempt that has ended.
-WRITTEN_WITHIN = 1.0
+LOG_WRITE_SECONDS = 1.0
 
 
-def newest(job_id: UUID, *, most: int = KEPT_ATTEMPTS, using: str) -> list[Log]:
+def newest_logs(job_id: UUID, *, most: int = KEPT_ATTEMPTS, using: str) -> list[Log]:
     """Return a job's logs, the newest first."""
     return list(Log.objects.using(using).filter(job_id=job_id).order_by("-attempt").readable()[:most])
 
 
-def text_of(job_id: UUID, attempt: int | None, *, using: str) -> str:
+def read_log_text(job_id: UUID, attempt: int | None, *, using: str) -> str:
     """Return the log of one attempt, or the logs of all attempts in order."""
-    if conf.kept_logs() != "off":
+    if conf.log_storage_mode() != "off":
         _wait_for_last_lines(job_id, using)
-    logs = newest(job_id, using=using)
+    logs = newest_logs(job_id, using=using)
     return "".join(log.text for log in reversed(logs) if attempt in (None, log.start_number))
 
 
@@ -30,8 +30,8 @@ def _wait_for_last_lines(job_id: UUID, using: str) -> None:
     now = clock.read(using)
     just_ended = Attempt.objects.using(using).filter(
         job_id=job_id,
-        finished_at__range=(clock.after(now, -WRITTEN_WITHIN), now),
+        finished_at__range=(clock.add_seconds(now, -LOG_WRITE_SECONDS), now),
         worker__in=Worker.objects.values("name"),  # the test helpers have no row, and write immediately
     )
     if just_ended.exists():
-        time.sleep(WRITTEN_WITHIN)
+        time.sleep(LOG_WRITE_SECONDS)

@@ -9,49 +9,53 @@ from datetime import UTC, datetime
 from typing import Any
 
 #: The most characters of one record.
-LONGEST = 4_000
+MAX_RECORD_LENGTH = 4_000
 
 #: How many characters of a longer record are taken from its beginning. The rest comes from its end.
-BEGINNING = 1_000
+RECORD_HEAD_LENGTH = 1_000
 
 #: Finds the time and the level of each record in a log.
-START = re.compile(r"^(\d{4}-\d\d-\d\dT[\d:.]{12}Z) (\S+)", re.MULTILINE)
+RECORD_START = re.compile(r"^(\d{4}-\d\d-\d\dT[\d:.]{12}Z) (\S+)", re.MULTILINE)
 
 #: The attributes that are added to each log record of a job.
-OF_JOB = ("job_id", "job_name")
+JOB_ATTRIBUTES = ("job_id", "job_name")
 
 #: The keys of structlog events whose values the stored line, or the job's page, shows anyway.
-_SHOWN_ANYWAY = {"event", "level", "logger", "timestamp", "exc_info", "exception", *OF_JOB}
+_REDUNDANT_EVENT_KEYS = {"event", "level", "logger", "timestamp", "exc_info", "exception", *JOB_ATTRIBUTES}
 
 _FORMATTER = logging.Formatter()
 
 
-def of(record: logging.LogRecord) -> str:
+def format_record(record: logging.LogRecord) -> str:
     """Return a record's text, which ends with a line break. The record is not modified."""
     try:
-        parts = [_message(record), record.exc_text, record.stack_info]
+        parts = [_format_message(record), record.exc_text, record.stack_info]
         if record.exc_info and not record.exc_text:
             parts[1] = _FORMATTER.formatException(record.exc_info)
     except Exception as error:  # as with logging's own handlers, wrong arguments must not fail the job
         parts = [f"[the record of {record.filename}:{record.lineno} raised {type(error).__name__}]"]
     text = f"{record.levelname} {record.name}: " + "\n".join(filter(None, parts))
-    text = "\n    ".join(_cut(text).splitlines())
+    text = "\n    ".join(_truncate_middle(text).splitlines())
     at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
-    return f"{at.removesuffix('+00:00')}Z {_cut(text)}\n"
+    return f"{at.removesuffix('+00:00')}Z {_truncate_middle(text)}\n"
 
 
-def event_of(record: logging.LogRecord) -> dict[str, Any] | None:
+def structlog_event(record: logging.LogRecord) -> dict[str, Any] | None:
     """Return the event that structlog has left in a record for its ``ProcessorFormatter``, if any."""
     return record.msg if isinstance(record.msg, dict) and "event" in record.msg else None
 
 
-def _message(record: logging.LogRecord) -> str:
-    if (event := event_of(record)) is None:
+def _format_message(record: logging.LogRecord) -> str:
+    if (event := structlog_event(record)) is None:
         return record.getMessage()
-    pairs = (f"{name}={value!r}" for name, value in event.items() if name not in _SHOWN_ANYWAY)
+    pairs = (f"{name}={value!r}" for name, value in event.items() if name not in _REDUNDANT_EVENT_KEYS)
     line = " ".join([str(event["event"]), *pairs])
     return f"{line}\n{event['exception']}" if "exception" in event and not record.exc_info else line
 
 
-def _cut(text: str) -> str:
-    return text if len(text) <= LONGEST else f"{text[:BEGINNING]} […] {text[BEGINNING + 5 - LONGEST :]}"
+def _truncate_middle(text: str) -> str:
+    return (
+        text
+        if len(text) <= MAX_RECORD_LENGTH
+        else f"{text[:RECORD_HEAD_LENGTH]} […] {text[RECORD_HEAD_LENGTH + 5 - MAX_RECORD_LENGTH :]}"
+    )

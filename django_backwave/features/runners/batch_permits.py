@@ -11,7 +11,7 @@ import socket
 from contextlib import suppress
 
 #: Larger than the number of jobs that a worker prefetches, so that one read empties the socket.
-_ALL = 4096
+_MAX_READ_BYTES = 4096
 
 
 class Permits:
@@ -19,45 +19,47 @@ class Permits:
 
     def __init__(self, channel: socket.socket) -> None:
         """``channel`` is the socket that closes if the runner dies. Raises OSError."""
-        self._ours, self._theirs = socket.socketpair()
-        self._ours.setblocking(False)
-        self._theirs.setblocking(False)
-        self._stopped = select.poll()
-        self._stopped.register(self._ours, select.POLLIN)
-        self._stopped.register(channel, select.POLLHUP)
-        self.descriptor = self._theirs.fileno()
+        self._worker_end, self._runner_end = socket.socketpair()
+        self._worker_end.setblocking(False)
+        self._runner_end.setblocking(False)
+        self._stop_poller = select.poll()
+        self._stop_poller.register(self._worker_end, select.POLLIN)
+        self._stop_poller.register(channel, select.POLLHUP)
+        self.descriptor = self._runner_end.fileno()
 
     def give(self, count: int) -> None:
         """Allow the runner to start ``count`` followers. Call this before the batch is sent."""
-        _read(self._ours.fileno(), _ALL)  # drop the wakeup that ended the last batch
-        self._ours.send(bytes(count))
+        _read_and_count(
+            self._worker_end.fileno(), _MAX_READ_BYTES
+        )  # drop the wakeup that ended the last batch
+        self._worker_end.send(bytes(count))
 
     def take_back(self) -> int:
         """Revoke the permits that the runner has not taken, and return their number."""
-        return _read(self.descriptor, _ALL)
+        return _read_and_count(self.descriptor, _MAX_READ_BYTES)
 
     def wait(self, seconds: float) -> None:
         """Wait at most ``seconds`` for the runner to signal the end of its batch, or to die."""
-        self._stopped.poll(seconds * 1000)
+        self._stop_poller.poll(seconds * 1000)
 
     def close(self) -> None:
         """Close both ends."""
-        self._ours.close()
-        self._theirs.close()
+        self._worker_end.close()
+        self._runner_end.close()
 
 
-def take(descriptor: int) -> bool:
+def take_permit(descriptor: int) -> bool:
     """In the runner: take the permit for the next follower, if there is one."""
-    return bool(_read(descriptor, 1))
+    return bool(_read_and_count(descriptor, 1))
 
 
-def take_no_more(descriptor: int) -> None:
+def signal_batch_end(descriptor: int) -> None:
     """In the runner: tell the worker that no more permits will be taken. Call it before the last report."""
     with suppress(OSError):
         os.write(descriptor, b"\0")
 
 
-def _read(descriptor: int, most: int) -> int:
+def _read_and_count(descriptor: int, most: int) -> int:
     try:
         return len(os.read(descriptor, most))
     except OSError:  # the socket is empty, or a handler has closed it

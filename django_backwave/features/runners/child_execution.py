@@ -9,21 +9,21 @@ from typing import Any
 
 from django.db import connections
 
-from django_backwave.base.internal_signals import given_up
+from django_backwave.base.internal_signals import job_given_up
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
-from django_backwave.core.protocol import Report, StopReason, Verdict
+from django_backwave.core.protocol import Report, SettleVerdict, StopReason
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.features.runners import messages
 from django_backwave.features.runners.shared_memory import MirroredSwitch, SharedPage
-from django_backwave.store.database.transactions import when_committed
+from django_backwave.store.database.transactions import on_commit_first
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.running import forked_children
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.frame_locals import forget_variables
-from django_backwave.worker.running.state import SILENT, Handler, Host
+from django_backwave.worker.running.frame_locals import clear_package_frames
+from django_backwave.worker.running.state import EMPTY_NOTES, ResolvedHandler, WorkerHost
 
 
 class LogToWorker:
@@ -31,20 +31,24 @@ class LogToWorker:
 
     def __init__(self, key: AttemptKey, channel: messages.Channel) -> None:
         self._key, self._channel = key, channel
-        self._sender: int | None = os.getpid()
+        self._sender_pid: int | None = os.getpid()
 
     def add(self, text: str) -> None:
         """Send the text in chunks that a signal handler can't interrupt. A forked child sends nothing."""
         with suppress(ConnectionError):  # the worker is gone, and the runner is about to notice
-            for start in range(0, len(text), messages.AT_ONCE) if os.getpid() == self._sender else ():
-                self._channel.send(messages.Logged(self._key, text[start : start + messages.AT_ONCE]))
+            for start in (
+                range(0, len(text), messages.SINGLE_WRITE_LENGTH) if os.getpid() == self._sender_pid else ()
+            ):
+                self._channel.send(
+                    messages.LogChunk(self._key, text[start : start + messages.SINGLE_WRITE_LENGTH])
+                )
 
     def end(self, *, succeeded: bool) -> None:
         """Stop sending, because the worker doesn't read the socket between two jobs."""
-        self._sender = None
+        self._sender_pid = None
 
 
-class InsideExecution(Execution):
+class ChildExecution(Execution):
     """Runs an attempt, and immediately sends the worker whatever it would need if the runner then died."""
 
     switch: MirroredSwitch
@@ -53,21 +57,21 @@ class InsideExecution(Execution):
         self,
         job: Claimed,
         claimed_at: float,
-        host: Host,
+        host: WorkerHost,
         *,
         channel: messages.Channel,
         page: SharedPage,
         stop_timers: Callable[[], None],
     ) -> None:
-        handler = Handler.of(job.name)
-        super().__init__(job, handler, host, MirroredSwitch(page), claimed_at, self._share_start)
+        handler = ResolvedHandler.for_name(job.name)
+        super().__init__(job, handler, host, MirroredSwitch(page), claimed_at, self._share_start_time)
         self._channel = channel
         self._page = page
         self._stop_timers = stop_timers
         self._pid = os.getpid()
         self._in_handler = False
 
-    def track_error(self, report: Report) -> bool:
+    def report_to_error_trackers(self, report: Report) -> bool:
         """Give error trackers the real exception of a job's last attempt. Return whether that was done.
 
         The worker normally does this after writing the outcome, but it has only the exception's text.
@@ -77,22 +81,26 @@ class InsideExecution(Execution):
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
         if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):
             return False
-        forget_variables(self.error)
-        return bool(given_up.send_robust(None, job=as_given_up(self, decision)))
+        clear_package_frames(self.error)
+        return bool(job_given_up.send_robust(None, job=as_given_up(self, decision)))
 
     @property
-    def ends_its_batch(self) -> bool:
+    def must_end_batch(self) -> bool:
         """Whether the worker has work to do before the runner may start the next job.
 
         The worker must read the progress before the next job overwrites it, and must kill the subprocesses of
         a handler that was stopped or has failed.
         """
-        return self.notes.news is not None or self.switch.reason is not None or self.error is not None
+        return (
+            self.notes.unwritten_progress is not None
+            or self.switch.reason is not None
+            or self.error is not None
+        )
 
     @property
     def may_be_interrupted(self) -> bool:
         """Whether the handler is running, and its success is not being committed right now."""
-        return self._in_handler and (self.recorded is None or self.landed)
+        return self._in_handler and (self.recorded is None or self.is_committed)
 
     def close(self) -> None:
         """Detach from the shared page, and break all reference cycles through this attempt.
@@ -100,38 +108,38 @@ class InsideExecution(Execution):
         A cycle would keep the payload in memory for hundreds of jobs, until the garbage collector runs.
         """
         self.switch.detach()
-        self.end_log(Verdict.APPLIED)
-        self.began = self.error = None
-        self.notes = SILENT
+        self.end_log(SettleVerdict.APPLIED)
+        self.on_started = self.error = None
+        self.notes = EMPTY_NOTES
 
-    def count_from(self, failures: int, max_attempts: int) -> None:
+    def set_failure_counts(self, failures: int, max_attempts: int) -> None:
         """Update the job's failure count, here and in the worker."""
-        super().count_from(failures, max_attempts)
-        self._send(messages.Recounted(failures, max_attempts))
+        super().set_failure_counts(failures, max_attempts)
+        self._send(messages.FailureCountChanged(failures, max_attempts))
 
-    def time_step(self, seconds: float | None) -> None:
+    def set_step_timeout(self, seconds: float | None) -> None:
         """Have the worker watch a step's timeout."""
-        super().time_step(seconds)
-        self._send(messages.Retimed(seconds))
+        super().set_step_timeout(seconds)
+        self._send(messages.StepTimeoutChanged(seconds))
 
     def before_mark(self) -> None:
         """Exit before recording a step if this is a forked child, or the runner is about to be killed."""
         forked_children.exit_if_forked(self._pid)
-        self.switch.end_if_doomed()
+        self.switch.die_if_kill_pending()
 
-    def _completed(self) -> None:
+    def _notify_committed(self) -> None:
         self._send(messages.Completed())
 
     def _new_notes(self) -> Notes:
         return Notes(on_progress=self._share_progress)
 
-    def _route(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
+    def _prepare_call(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
         if self.handler.is_async:  # the runner's code may be newer than the worker's
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
-        call = super()._route(task, on_loop=on_loop)
-        return partial(self._then_stop_timers, call) if callable(call) else call
+        call = super()._prepare_call(task, on_loop=on_loop)
+        return partial(self._call_and_stop_timers, call) if callable(call) else call
 
-    def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
+    def _call_and_stop_timers(self, function: Callable[[], Any]) -> Any:
         """Call the handler, then stop any timers that it left running: they could interrupt the commit."""
         try:
             self._in_handler = True
@@ -140,41 +148,46 @@ class InsideExecution(Execution):
             self._in_handler = False
             forked_children.exit_if_forked(self._pid)
             self._stop_timers()
-            self.switch.end_if_doomed()
+            self.switch.die_if_kill_pending()
 
     @contextmanager
-    def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
+    def _success_transaction(
+        self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]
+    ) -> Iterator[None]:
         def announced() -> Succeeded:
-            self.switch.end_if_doomed()
+            self.switch.die_if_kill_pending()
             success = outcome()
             self._send(messages.Committing(success))
             return success
 
         try:
-            with super()._completing(announced, waits=waits):
+            with super()._success_transaction(announced, waits=waits):
                 # Announce the commit first. The handler's own ``on_commit`` functions may be slow, and the
                 # runner must not be killed for a lost lease while they run.
-                when_committed(connections[self.using], self._committed)
+                on_commit_first(connections[self.using], self._on_committed)
                 yield
         finally:
             if self.recorded is None:
                 self._send(messages.RolledBack())
 
-    def _committed(self) -> None:
+    def _on_committed(self) -> None:
         self.switch.complete()
         self._send(messages.Committed())
 
-    def _share_start(self, _: Execution) -> None:
+    def _share_start_time(self, _: Execution) -> None:
         self._page.started_at = self.started_at or 0.0
 
     def _share_progress(self) -> None:
-        if (progress := self.notes.news) is not None and self.ended_at is None:
+        if (progress := self.notes.unwritten_progress) is not None and self.ended_at is None:
             self._page.write_progress(self.job, progress)
 
     def _send(self, message: messages.Message) -> None:
         if os.getpid() != self._pid:
             return  # a child that the handler has forked must not report on the attempt
-        if isinstance(message, messages.Committing) and len(message.success.output) > messages.AT_ONCE:
+        if (
+            isinstance(message, messages.Committing)
+            and len(message.success.output) > messages.SINGLE_WRITE_LENGTH
+        ):
             # Send from another thread. Signal handlers run in the main thread, and one that raised during
             # the send would leave half a message in the socket.
             thread = threading.Thread(target=self._channel.send, args=[message])

@@ -10,15 +10,15 @@ import traceback
 from collections import deque
 from typing import Any
 
-_KINDS = type(threading.Lock()), type(threading.RLock())
+_LOCK_TYPES = type(threading.Lock()), type(threading.RLock())
 
 
-def other_threads() -> list[str]:
+def other_thread_names() -> list[str]:
     """Return the names of the threads besides this one."""
     return [each.name for each in threading.enumerate() if each is not threading.current_thread()]
 
 
-class Locks:
+class LockSnapshot:
     """All locks of this process. Create it just before a fork, and query it in the single-threaded child.
 
     Searching for the locks in the child would write to every object, and so copy every memory page.
@@ -26,7 +26,9 @@ class Locks:
 
     def __init__(self) -> None:
         gc.unfreeze()  # ``gc.get_objects()`` omits frozen objects
-        found = [each for each in gc.get_objects() if issubclass(type(each), (*_KINDS, threading.Condition))]
+        found = [
+            each for each in gc.get_objects() if issubclass(type(each), (*_LOCK_TYPES, threading.Condition))
+        ]
         self._conditions = [each for each in found if isinstance(each, threading.Condition)]
         self._locks = [each for each in found if not isinstance(each, threading.Condition)]
         stacks = [frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident()]

@@ -19,50 +19,56 @@ import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
-from django_backwave.features.runners.runner import LOOK_EVERY, START_WITHIN, UNKNOWN_CODE, Launch, Runner
+from django_backwave.features.runners.runner import (
+    POLL_INTERVAL_SECONDS,
+    START_TIMEOUT_SECONDS,
+    UNKNOWN_EXIT_CODE,
+    LaunchConfig,
+    Runner,
+)
 from django_backwave.logs import get_logger
-from django_backwave.system.linux import Life
+from django_backwave.system.linux import ProcessWatch
 from django_backwave.worker import clock
 
 logger = get_logger("worker")
 
 #: The time that the fork server has to fork a runner.
-FORK_WITHIN = 10.0
+FORK_TIMEOUT_SECONDS = 10.0
 
 #: The wire format of the server's replies, and of the runner's index in a request.
-ANSWER = struct.Struct("i")
+INT_MESSAGE = struct.Struct("i")
 
 
-def _answer(pipe: int, *, within: float) -> int | None:
+def _read_reply(pipe: int, *, within: float) -> int | None:
     readable = select.poll()
     readable.register(pipe, select.POLLIN)
-    data = os.read(pipe, ANSWER.size) if readable.poll(within * 1000) else b""
-    return int(ANSWER.unpack(data)[0]) if data else None
+    data = os.read(pipe, INT_MESSAGE.size) if readable.poll(within * 1000) else b""
+    return int(INT_MESSAGE.unpack(data)[0]) if data else None
 
 
-class _Fork:
+class _ForkedProcess:
     """The part of ``Popen``'s interface that ``Runner`` needs, for a child of the fork server."""
 
     def __init__(self, pid: int, answers: int) -> None:
-        self.pid, self._answers = pid, answers
-        self.life = Life(pid)
+        self.pid, self._reply_pipe = pid, answers
+        self.life = ProcessWatch(pid)
         self._code: int | None = None
 
     def poll(self) -> int | None:
-        return UNKNOWN_CODE if self.life.is_over else None  # ``wait`` reads the real exit code
+        return UNKNOWN_EXIT_CODE if self.life.has_exited else None  # ``wait`` reads the real exit code
 
     def wait(self, timeout: float | None = None) -> int:
         began = clock.monotonic()
-        while not self.life.is_over:
+        while not self.life.has_exited:
             if timeout is not None and clock.monotonic() - began >= timeout:
                 raise subprocess.TimeoutExpired("runner", timeout)
             time.sleep(0.002)
         if self._code is None:
-            self._code = _answer(self._answers, within=timeout or LOOK_EVERY)
-        return UNKNOWN_CODE if self._code is None else self._code
+            self._code = _read_reply(self._reply_pipe, within=timeout or POLL_INTERVAL_SECONDS)
+        return UNKNOWN_EXIT_CODE if self._code is None else self._code
 
     def send_signal(self, number: int) -> None:
-        if not self.life.is_over:
+        if not self.life.has_exited:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
@@ -72,53 +78,53 @@ class ForkedRunner(Runner):
 
     is_fork = True
 
-    def __init__(self, launch: Launch, template: "Template") -> None:
-        self._template = template
+    def __init__(self, launch: LaunchConfig, template: "ForkServer") -> None:
+        self._fork_server = template
         super().__init__(launch)
 
-    def _spawn(self, launch: Launch, files: tuple[int, ...], ours: ExitStack) -> _Fork:
+    def _spawn(self, launch: LaunchConfig, files: tuple[int, ...], ours: ExitStack) -> _ForkedProcess:
         answers, theirs = os.pipe()
         ours.callback(os.close, answers)
         try:
-            fork = _Fork(self._template.fork(launch.number, [theirs, *files], answers), answers)
+            fork = _ForkedProcess(self._fork_server.fork(launch.number, [theirs, *files], answers), answers)
         finally:
             os.close(theirs)
         ours.callback(fork.life.close)
         return fork
 
 
-class Template:
+class ForkServer:
     """The worker's handle of the fork server process. Thread-safe."""
 
     def __init__(self, serve: Callable[[socket.socket], object]) -> None:
         """Fork this process. The fork calls ``serve`` with its end of a socket, and exits. Raises OSError."""
-        self._end, theirs = socket.socketpair()
+        self._socket, theirs = socket.socketpair()
         self._lock = threading.Lock()
         with theirs:
             self.pid = os.fork()
             if not self.pid:
                 try:
-                    self._end.close()
+                    self._socket.close()
                     serve(theirs)
                 except BaseException:
                     traceback.print_exc()
                 finally:
                     os._exit(0)  # skip the ``atexit`` functions, which belong to the worker
-        self._life = Life(self.pid)
+        self._life = ProcessWatch(self.pid)
         self._is_closed = False
 
-    def becomes_ready(self) -> bool:
+    def wait_until_ready(self) -> bool:
         """Wait for the server's first reply, and return whether it came. If not, close the server."""
-        if _answer(self._end.fileno(), within=START_WITHIN) is None:
+        if _read_reply(self._socket.fileno(), within=START_TIMEOUT_SECONDS) is None:
             self.close()
         return not self._is_closed
 
     @property
-    def is_up(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the server process is still alive."""
         with self._lock:
-            if not self._is_closed and self._life.is_over:
-                self._give_up("has ended")
+            if not self._is_closed and self._life.has_exited:
+                self._kill_and_warn("has ended")
             return not self._is_closed
 
     def fork(self, index: int, files: list[int], answers: int) -> int:
@@ -126,12 +132,16 @@ class Template:
         with self._lock:
             if self._is_closed:
                 raise OSError("its template has ended")
-            socket.send_fds(self._end, [ANSWER.pack(index)], files)
-            end = clock.monotonic() + FORK_WITHIN
-            while (pid := _answer(answers, within=LOOK_EVERY)) is None:
-                if self._life.is_over or clock.monotonic() >= end:
-                    how = "has ended" if self._life.is_over else f"did not fork within {FORK_WITHIN:g} s"
-                    self._give_up(how)
+            socket.send_fds(self._socket, [INT_MESSAGE.pack(index)], files)
+            end = clock.monotonic() + FORK_TIMEOUT_SECONDS
+            while (pid := _read_reply(answers, within=POLL_INTERVAL_SECONDS)) is None:
+                if self._life.has_exited or clock.monotonic() >= end:
+                    how = (
+                        "has ended"
+                        if self._life.has_exited
+                        else f"did not fork within {FORK_TIMEOUT_SECONDS:g} s"
+                    )
+                    self._kill_and_warn(how)
                     raise OSError(f"its template {how}")
         if pid < 0:
             raise OSError(-pid, os.strerror(-pid))
@@ -147,13 +157,13 @@ class Template:
             return
         self._is_closed = True
         with suppress(ProcessLookupError, ChildProcessError):  # a handler's ``os.wait()`` may have reaped it
-            if not self._life.is_over:
+            if not self._life.has_exited:
                 os.kill(self.pid, signal.SIGKILL)
             os.waitpid(self.pid, 0)
         self._life.close()
-        self._end.close()
+        self._socket.close()
 
-    def _give_up(self, how: str) -> None:
+    def _kill_and_warn(self, how: str) -> None:
         self._kill()
         logger.warning(
             "action=template_ended: the fork server %s. New runners load the project themselves, which "

@@ -23,37 +23,37 @@ from django.db import connections
 
 from django_backwave import __version__
 from django_backwave.client import hooks
-from django_backwave.features.runners.fork_safety import Locks, other_threads
-from django_backwave.features.runners.fork_server import ANSWER, Template
-from django_backwave.features.runners.runner import Inheritance
+from django_backwave.features.runners.fork_safety import LockSnapshot, other_thread_names
+from django_backwave.features.runners.fork_server import INT_MESSAGE, ForkServer
+from django_backwave.features.runners.runner import InheritedResources
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import of_all_threads
+from django_backwave.worker.database.connections import connections_of_all_threads
 from django_backwave.worker.processes import signals, termination
-from django_backwave.worker.processes.child import Line
+from django_backwave.worker.processes.child import SupervisorChannel
 
 logger = get_logger("worker")
 
 #: How long the worker keeps trying to fork at a moment when none of the project's threads holds a lock.
-UNLOCKED_WITHIN = 5.0
+LOCK_WAIT_SECONDS = 5.0
 
 
-def start(run: Callable[[Inheritance], object], line: Line | None) -> Template | None:
+def start(run: Callable[[InheritedResources], object], line: SupervisorChannel | None) -> ForkServer | None:
     """Start the fork server. Call this before the worker starts any thread. Each runner will call ``run``.
 
     A lock that is held during the fork would stay held in every runner. If there is no moment without a held
     lock, or the fork fails, return None: the worker then has no fork server.
     """
-    hooks.around()
+    hooks.around_hooks()
     connections.close_all()
     close_caches()
-    _flush_trackers()  # otherwise every runner would send the same buffered events
+    _flush_telemetry()  # otherwise every runner would send the same buffered events
     gc.collect()
-    end = clock.monotonic() + UNLOCKED_WITHIN
+    end = clock.monotonic() + LOCK_WAIT_SECONDS
     try:
-        while not (template := _fork_template(run, line)).becomes_ready():
+        while not (template := _spawn_fork_server(run, line)).wait_until_ready():
             if clock.monotonic() >= end:
-                threads = ",".join(other_threads()) or "none"
+                threads = ",".join(other_thread_names()) or "none"
                 logger.info(
                     "action=no_template threads=%s: a lock stays held, so runners are not forked", threads
                 )
@@ -63,33 +63,37 @@ def start(run: Callable[[Inheritance], object], line: Line | None) -> Template |
         logger.warning("action=no_template: %s, so runners are not forked", error)
         return None
     logger.info(
-        "action=template_started pid=%s threads=%s", template.pid, ",".join(other_threads()) or "none"
+        "action=template_started pid=%s threads=%s", template.pid, ",".join(other_thread_names()) or "none"
     )
     return template
 
 
-def _fork_template(run: Callable[[Inheritance], object], line: Line | None) -> Template:
+def _spawn_fork_server(
+    run: Callable[[InheritedResources], object], line: SupervisorChannel | None
+) -> ForkServer:
     worker = os.getpid()
     _flush_streams()
     # Keep a reference: freeing another thread's connection in the child might end its session on the server.
-    _kept = of_all_threads()
-    locks = Locks() if other_threads() else None
+    _kept = connections_of_all_threads()
+    locks = LockSnapshot() if other_thread_names() else None
     gc.freeze()  # a garbage collection would write to every object, and so copy every memory page
 
     def serve(end: socket.socket) -> None:
         if locks is not None and locks.any_is_held():
             return
         _flush_streams()  # stream locks can't be inspected: if one is held, hang here and not in a runner
-        with signals.caught(lambda *_: None):  # as with a runner, only the worker may stop this process
+        with signals.handling_stop_signals(
+            lambda *_: None
+        ):  # as with a runner, only the worker may stop this process
             os.setsid()
             os.dup2(devnull := os.open(os.devnull, os.O_RDWR), 0)
             if devnull:
                 os.close(devnull)
             if line is not None:
                 line.close()
-            _Loop(worker, end, run).serve()
+            _ForkServerLoop(worker, end, run).serve()
 
-    return Template(serve)
+    return ForkServer(serve)
 
 
 def _flush_streams() -> None:
@@ -98,7 +102,7 @@ def _flush_streams() -> None:
             stream.flush()
 
 
-def _flush_trackers() -> None:
+def _flush_telemetry() -> None:
     with suppress(Exception):  # Sentry may not be imported
         sys.modules["sentry_sdk"].flush()
     for module, kind in (("trace", "tracer"), ("metrics", "meter"), ("_logs", "logger")):
@@ -106,47 +110,49 @@ def _flush_trackers() -> None:
             getattr(sys.modules[f"opentelemetry.{module}"], f"get_{kind}_provider")().force_flush(2000)
 
 
-class _Loop:
-    def __init__(self, worker: int, end: socket.socket, run: Callable[[Inheritance], object]) -> None:
-        self._worker, self._end, self._run = worker, end, run
+class _ForkServerLoop:
+    def __init__(self, worker: int, end: socket.socket, run: Callable[[InheritedResources], object]) -> None:
+        self._worker_pid, self._socket, self._run = worker, end, run
         self._runners: dict[BaseProcess, int] = {}  # runner -> the pipe for its exit code
         self._start_method = multiprocessing.get_start_method(allow_none=True)
-        self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._at_child = signal.signal(signal.SIGCHLD, lambda *_: None)
-        self._wakeup = signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+        self._wakeup_reader, self._wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._previous_sigchld = signal.signal(signal.SIGCHLD, lambda *_: None)
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
 
     def serve(self) -> None:
         events = select.poll()
-        events.register(self._end, select.POLLIN)
-        events.register(self._woken, select.POLLIN)
-        _tell(self._end.fileno(), 0)  # tell the worker that the server is ready
-        while os.getppid() == self._worker:
+        events.register(self._socket, select.POLLIN)
+        events.register(self._wakeup_reader, select.POLLIN)
+        _write_reply(self._socket.fileno(), 0)  # tell the worker that the server is ready
+        while os.getppid() == self._worker_pid:
             ready = dict(events.poll(1000))
-            self._reap()
-            if self._end.fileno() in ready:
-                if not (request := self._request()):
+            self._reap_runners()
+            if self._socket.fileno() in ready:
+                if not (request := self._read_request()):
                     return
-                self._fork(*request)
+                self._fork_runner(*request)
 
-    def _request(self) -> list[int]:
+    def _read_request(self) -> list[int]:
         """Return a runner's index, reply pipe and descriptors; an empty list if the socket is closed."""
         try:
-            data, files, _, _ = socket.recv_fds(self._end, ANSWER.size, len(Inheritance._fields))
+            data, files, _, _ = socket.recv_fds(
+                self._socket, INT_MESSAGE.size, len(InheritedResources._fields)
+            )
         except ConnectionError:
             return []
         for descriptor in files:
             os.set_inheritable(descriptor, False)
-        return [*ANSWER.unpack(data), *files] if files else []
+        return [*INT_MESSAGE.unpack(data), *files] if files else []
 
-    def _fork(self, index: int, answers: int, *files: int) -> None:
+    def _fork_runner(self, index: int, answers: int, *files: int) -> None:
         setsid_reader, setsid_writer = os.pipe()
-        own = Inheritance(__version__, self._worker, *files)._replace(number=index)
+        own = InheritedResources(__version__, self._worker_pid, *files)._replace(number=index)
         arguments = own, [setsid_reader, setsid_writer, answers]
-        runner = multiprocessing.get_context("fork").Process(target=self._as_runner, args=arguments)
+        runner = multiprocessing.get_context("fork").Process(target=self._become_runner, args=arguments)
         try:
             runner.start()
         except OSError as error:
-            _tell(answers, -(error.errno or 1))
+            _write_reply(answers, -(error.errno or 1))
             os.close(answers)
         finally:
             for descriptor in (setsid_writer, *files):
@@ -154,36 +160,36 @@ class _Loop:
         if runner.pid is not None:
             # Wait until the runner has its own session. The worker may kill that as soon as it has the pid.
             os.read(setsid_reader, 1)
-            _tell(answers, runner.pid)
+            _write_reply(answers, runner.pid)
             self._runners[runner] = answers
         os.close(setsid_reader)
 
-    def _as_runner(self, own: Inheritance, pipes: list[int]) -> None:
+    def _become_runner(self, own: InheritedResources, pipes: list[int]) -> None:
         os.setsid()
-        signal.set_wakeup_fd(self._wakeup)
-        signal.signal(signal.SIGCHLD, self._at_child or signal.SIG_DFL)
-        self._end.close()
-        for descriptor in (*pipes, self._woken, self._wake, *self._runners.values()):
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
+        signal.signal(signal.SIGCHLD, self._previous_sigchld or signal.SIG_DFL)
+        self._socket.close()
+        for descriptor in (*pipes, self._wakeup_reader, self._wakeup_writer, *self._runners.values()):
             os.close(descriptor)
         # An inherited ``atexit`` function might delete a folder, or end a subprocess, that all runners use.
-        termination.forget_exit_functions()
+        termination.clear_atexit_functions()
         atexit.register(logging.shutdown)
-        atexit.register(_flush_trackers)
+        atexit.register(_flush_telemetry)
         multiprocessing.set_start_method(self._start_method, force=True)  # a handler may choose its own
         if (numpy := sys.modules.get("numpy.random")) is not None:
             numpy.seed()  # Python reseeds only its own ``random`` after a fork
         self._run(own)
 
-    def _reap(self) -> None:
+    def _reap_runners(self) -> None:
         with suppress(BlockingIOError):
-            os.read(self._woken, 4096)
+            os.read(self._wakeup_reader, 4096)
         for runner in list(self._runners):
             if (code := runner.exitcode) is not None:
-                _tell(self._runners[runner], code)
+                _write_reply(self._runners[runner], code)
                 os.close(self._runners.pop(runner))
                 runner.close()
 
 
-def _tell(pipe: int, number: int) -> None:
+def _write_reply(pipe: int, number: int) -> None:
     with suppress(BrokenPipeError):
-        os.write(pipe, ANSWER.pack(number))
+        os.write(pipe, INT_MESSAGE.pack(number))

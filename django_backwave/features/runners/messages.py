@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_backwave import system
-from django_backwave.core.outcome import NOTHING, Outcome, Succeeded
+from django_backwave.core.outcome import RETURNED_NONE, Outcome, Succeeded
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.worker.database.sessions import Route
+from django_backwave.worker.database.sessions import ConnectionRoute
 from django_backwave.worker.database.shortage import Refusal
 
 
-class Run(NamedTuple):
+class RunAttempts(NamedTuple):
     """The worker's command: run the first of these attempts, and each further one that has a permit.
 
     Each job comes with the time of its claim. The monotonic clock is the same in all processes of a machine.
@@ -33,7 +33,7 @@ class Run(NamedTuple):
     marks_using: str
     doubted_at: float  # connections opened before this time may lead to a server that has been replaced
     keeps_logs: bool
-    route: Route  # the route of the database ``marks_using``
+    route: ConnectionRoute  # the route of the database ``marks_using``
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Completed:
 
 
 @dataclass(frozen=True, slots=True)
-class Recounted:
+class FailureCountChanged:
     """A step has changed the job's count of earlier failures, or its maximum number of attempts."""
 
     failures: int
@@ -82,35 +82,35 @@ class Recounted:
 
 
 @dataclass(frozen=True, slots=True)
-class Retimed:
+class StepTimeoutChanged:
     """A step with this timeout has begun. None means that the step has ended."""
 
     seconds: float | None
 
 
-class Logged(NamedTuple):
+class LogChunk(NamedTuple):
     """A piece of an attempt's log. A thread that outlives its handler may send one after the attempt."""
 
     key: AttemptKey
     text: str
 
 
-class Ended(NamedTuple):
+class AttemptEnded(NamedTuple):
     """The attempt is over. The defaults are those of a handler that has returned None."""
 
     started_at: float | None
     ended_at: float
-    outcome: Outcome = NOTHING
+    outcome: Outcome = RETURNED_NONE
     settled: bool = False
     tags: tuple[tuple[str, str], ...] = ()
     error_tracked: bool = False  # the runner has sent ``given_up`` with the real exception
-    spoiled: bool = False  # the runner must not get another job
+    must_replace_runner: bool = False  # the runner must not get another job
     step: str | None = None  # the step in which the attempt has ended
     step_errors: tuple[str, ...] = ()
 
 
 type Message = (
-    Run
+    RunAttempts
     | Disconnect
     | Ready
     | Refusal
@@ -119,19 +119,19 @@ type Message = (
     | RolledBack
     | Committed
     | Completed
-    | Recounted
-    | Retimed
-    | Logged
-    | Ended
+    | FailureCountChanged
+    | StepTimeoutChanged
+    | LogChunk
+    | AttemptEnded
 )
 
 #: Each pickle is preceded by its length in bytes.
-_LENGTH = struct.Struct("!Q")
+_LENGTH_PREFIX = struct.Struct("!Q")
 
-_CHUNK = 2**16
+_MAX_READ_BYTES = 2**16
 
 #: A message with at most this many characters of text fits into a single write to the socket.
-AT_ONCE = 1_000
+SINGLE_WRITE_LENGTH = 1_000
 
 
 class Channel:
@@ -139,26 +139,26 @@ class Channel:
 
     def __init__(self, end: socket.socket) -> None:
         self.end = end
-        self._readable = system.waiter(end)
+        self._wait_readable = system.socket_waiter(end)
         self._received = bytearray()
-        self._sending = threading.RLock()  # a signal handler may log
+        self._send_lock = threading.RLock()  # a signal handler may log
         self.closed = False  # the other side will send nothing more
 
     def send(self, message: Message) -> None:
         """Send a message. Raises OSError."""
-        data = pickle.dumps(_packed(message))
-        data = _LENGTH.pack(len(data)) + data
-        with self._sending:
-            if (sent := system.write_at_once(self.end, data)) < len(data):
+        data = pickle.dumps(_pack_message(message))
+        data = _LENGTH_PREFIX.pack(len(data)) + data
+        with self._send_lock:
+            if (sent := system.write_nonblocking(self.end, data)) < len(data):
                 self.end.sendall(memoryview(data)[sent:])
 
     def receive(self, timeout: float | None) -> Message | None:
         """Return the next message; None if the socket is closed, or silent for ``timeout`` seconds."""
-        while (message := self._take()) is None:
-            if self.closed or not self._readable(timeout):
+        while (message := self._pop_message()) is None:
+            if self.closed or not self._wait_readable(timeout):
                 break
             try:
-                data = system.read(self.end, _CHUNK)
+                data = system.read_socket(self.end, _MAX_READ_BYTES)
             except ConnectionError:  # the other side has died, with a message unread
                 data = b""
             self._received += data
@@ -173,45 +173,47 @@ class Channel:
         """Close this end."""
         self.end.close()
 
-    def _take(self) -> Message | None:
+    def _pop_message(self) -> Message | None:
         """Remove the first message from what was received, if all of it is there."""
-        if len(self._received) < _LENGTH.size:
+        if len(self._received) < _LENGTH_PREFIX.size:
             return None
-        end = _LENGTH.size + _LENGTH.unpack_from(self._received)[0]
+        end = _LENGTH_PREFIX.size + _LENGTH_PREFIX.unpack_from(self._received)[0]
         if len(self._received) < end:
             return None
-        data = self._received[_LENGTH.size : end]
+        data = self._received[_LENGTH_PREFIX.size : end]
         del self._received[:end]
-        return _unpacked(pickle.loads(data))  # noqa: S301 - from our own process
+        return _unpack_message(pickle.loads(data))  # noqa: S301 - from our own process
 
 
-_USUAL_END = tuple(Ended._field_defaults.values())
+_ENDED_DEFAULTS = tuple(AttemptEnded._field_defaults.values())
 
 #: The positions of the datetimes in a ``Claimed``.
-_INSTANTS = slice(Claimed._fields.index("due_at"), Claimed._fields.index("claimed_at") + 1)
+_TIMESTAMP_FIELDS = slice(Claimed._fields.index("due_at"), Claimed._fields.index("claimed_at") + 1)
 
 
-def _packed(message: Message) -> Any:
+def _pack_message(message: Message) -> Any:
     """Convert the two most frequent messages to a list and a tuple. Return any other message unchanged."""
-    if type(message) is Run:
-        return [[(_packed_job(job), at) for job, at in message.jobs], *message[1:-1], tuple(message.route)]
-    return message[:2] if type(message) is Ended and message[2:] == _USUAL_END else message
+    if type(message) is RunAttempts:
+        return [[(_pack_job(job), at) for job, at in message.jobs], *message[1:-1], tuple(message.route)]
+    return message[:2] if type(message) is AttemptEnded and message[2:] == _ENDED_DEFAULTS else message
 
 
-def _unpacked(packed: Any) -> Message:
+def _unpack_message(packed: Any) -> Message:
     if type(packed) is list:
         jobs, *rest, route = packed
-        return Run._make(([(_unpacked_job(job), at) for job, at in jobs], *rest, Route._make(route)))
-    return Ended(*packed) if type(packed) is tuple else packed
+        return RunAttempts._make(
+            ([(_unpack_job(job), at) for job, at in jobs], *rest, ConnectionRoute._make(route))
+        )
+    return AttemptEnded(*packed) if type(packed) is tuple else packed
 
 
-def _packed_job(job: Claimed) -> list[Any]:
+def _pack_job(job: Claimed) -> list[Any]:
     fields: list[Any] = [job.job_id.int, *job[1:]]
-    fields[_INSTANTS] = map(datetime.isoformat, fields[_INSTANTS])
+    fields[_TIMESTAMP_FIELDS] = map(datetime.isoformat, fields[_TIMESTAMP_FIELDS])
     return fields
 
 
-def _unpacked_job(fields: list[Any]) -> Claimed:
+def _unpack_job(fields: list[Any]) -> Claimed:
     fields[0] = UUID(int=fields[0])
-    fields[_INSTANTS] = map(datetime.fromisoformat, fields[_INSTANTS])
+    fields[_TIMESTAMP_FIELDS] = map(datetime.fromisoformat, fields[_TIMESTAMP_FIELDS])
     return Claimed._make(fields)

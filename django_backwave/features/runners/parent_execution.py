@@ -18,22 +18,27 @@ from django_backwave.core.outcome import (
     Released,
     TimedOut,
     Unroutable,
-    timed_out,
+    timeout_outcome,
 )
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
 from django_backwave.features.runners import messages
 from django_backwave.features.runners.pool import NoRunner, RunnerPool
-from django_backwave.features.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
-from django_backwave.features.runners.subprocess_memory import Meter
+from django_backwave.features.runners.runner import (
+    HANDLER_START_TIMEOUT_SECONDS,
+    KILL_AFTER_SECONDS,
+    START_TIMEOUT_SECONDS,
+    Runner,
+)
+from django_backwave.features.runners.subprocess_memory import SubprocessMemoryMeter
 from django_backwave.logs import get_logger
-from django_backwave.store.settle.atomic import turn
+from django_backwave.store.settle.atomic import sqlite_writer_lock
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.running import outcomes
-from django_backwave.worker.running.errors import describe, storable
+from django_backwave.worker.running.errors import describe_error, to_storable_text
 from django_backwave.worker.running.execution import Execution, NotItsTurn
 
 logger = get_logger("worker")
@@ -41,31 +46,31 @@ logger = get_logger("worker")
 #: A rate-limited job is *out of pace*, and is handed back, if its wait for a runner exceeds both this share
 #: of the interval between two starts and this many seconds. At a slow rate the wait hardly matters, and a
 #: hand-back is expensive, because the start that the job has used up is not refunded.
-PACE_SHARE = 0.1
-PACE_SECONDS = 0.1
+MAX_DELAY_SHARE = 0.1
+TOLERATED_DELAY_SECONDS = 0.1
 
 #: After this many hand-backs, a job runs even if it is out of pace. Otherwise it could starve, if other jobs
 #: always use up the runner that was started for it.
-PACE_HAND_BACKS = 5
+MAX_PACE_HAND_BACKS = 5
 
 #: If a runner takes longer than this to start, the job's ``cause`` says so. A faster start is not recorded.
-SLOW_START = 3.0
+SLOW_START_SECONDS = 3.0
 
 
-class Death(NamedTuple):
+class RunnerDeath(NamedTuple):
     """Why a runner has ended during an attempt, or is to be killed."""
 
     how: str  # completes the sentence "its runner ..."
     reason: StopReason | None = None  # why the handler had been asked to stop
 
 
-class WatchingExecution(Execution):
+class ParentExecution(Execution):
     """Hands its attempt to a runner, and reports only after the handler's code has stopped running."""
 
     def __init__(
         self,
         pool: RunnerPool,
-        run_batch: Callable[["WatchingExecution", Runner, float], Report],
+        run_batch: Callable[["ParentExecution", Runner, float], Report],
         is_paused: Callable[[Claimed], bool],
         *args: Any,
     ) -> None:
@@ -78,32 +83,32 @@ class WatchingExecution(Execution):
         self._pool = pool
         self._run_batch = run_batch
         self._is_paused = is_paused
-        self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
+        self._memory_limit = None if task.max_memory is None else task.max_memory * MEGABYTE
         self._progress: Progress | None = None  # the latest progress read from the runner
         self._earlier_start = 0.0  # the start time that the runner's previous job left on the shared page
-        self._stopped_at: float | None = None
-        self._end: messages.Ended | None = None
-        self._waits_since: float | None = None  # set while the attempt waits for a runner
-        self._waited = 0.0  # set when that wait is over
+        self._stop_requested_at: float | None = None
+        self._ended_message: messages.AttemptEnded | None = None
+        self._waiting_since: float | None = None  # set while the attempt waits for a runner
+        self._runner_wait_seconds = 0.0  # set when that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
-        self._meter = Meter() if task.count_programs else None
-        self.forks = pool.forks(task)
+        self._meter = SubprocessMemoryMeter() if task.count_programs else None
+        self.may_use_fork = pool.may_use_fork(task)
 
     @property
     def new_cause(self) -> str | None:
         """The cause that a job shows while its runner is slow to start, or to call the handler."""
         now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
-        if (since := self._waits_since) is not None and now - since >= SLOW_START:
+        if (since := self._waiting_since) is not None and now - since >= SLOW_START_SECONDS:
             return SLOW_RUNNER_CAUSE
-        if sent_at is not None and (started_at or now) - sent_at >= SLOW_START:
+        if sent_at is not None and (started_at or now) - sent_at >= SLOW_START_SECONDS:
             return SLOW_RUNNER_CAUSE if started_at is None else ""
-        return "" if self._waited >= SLOW_START else super().new_cause
+        return "" if self._runner_wait_seconds >= SLOW_START_SECONDS else super().new_cause
 
-    def worker_stops(self) -> None:
+    def notify_shutdown(self) -> None:
         """Stop waiting for a runner: its start may hang, and the handler would have little time left."""
-        super().worker_stops()
-        if self._waits_since is not None:
+        super().notify_shutdown()
+        if self._waiting_since is not None:
             self.request_stop(StopReason.SHUTDOWN)
 
     def run(self) -> Report:
@@ -111,212 +116,224 @@ class WatchingExecution(Execution):
 
         In a batch, the returned report may belong to a follower: see ``batches.run_batch``.
         """
-        self.taken_at = clock.monotonic()
+        self.slot_taken_at = clock.monotonic()
         try:
-            runner = self._take_runner() if self._is_wanted() else None
+            runner = self._take_runner() if self._should_still_run() else None
         except NoRunner as error:
-            return self._ended(Unroutable(storable(str(error)), workers_fault=True))
+            return self._end_attempt(Unroutable(to_storable_text(str(error)), workers_fault=True))
         if runner is None:
-            return self._withdrawn() if self._is_wanted() else self._ended(outcomes.stopped(self))
+            return (
+                self._hand_back_unstarted()
+                if self._should_still_run()
+                else self._end_attempt(outcomes.from_stop_request(self))
+            )
         outcome: Outcome
-        if self._limit is not None and runner.fresh_size >= self._limit:
+        if self._memory_limit is not None and runner.initial_size >= self._memory_limit:
             outcome = Unroutable(
                 f"max_memory={self._task.max_memory} is too little: a runner has "
-                f"{runner.fresh_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
+                f"{runner.initial_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
             )
-        elif not runner.jobs and self._is_too_late():
+        elif not runner.jobs and self._is_claim_outdated():
             self._pool.give_back(runner)
-            return self._withdrawn()
+            return self._hand_back_unstarted()
         else:
             if self.job.spacing is not None:
-                self._pool.out_of_pace.forget(self.job.job_id)
+                self._pool.pace_hand_backs.forget(self.job.job_id)
             try:
                 with self._turn:
-                    self._take_turn()
-                    return self._run_batch(self, runner, self._pool.most_followers(runner))
+                    self._wait_for_atomic_turn()
+                    return self._run_batch(self, runner, self._pool.max_followers(runner))
             except NotItsTurn:
                 outcome = Released()
             except Stopped:
-                outcome = outcomes.stopped(self)
+                outcome = outcomes.from_stop_request(self)
         self._pool.give_back(runner)
-        return self._ended(outcome)
+        return self._end_attempt(outcome)
 
     def _take_runner(self) -> Runner | None:
-        since = self._waits_since = clock.monotonic()
+        since = self._waiting_since = clock.monotonic()
         try:
-            return self._pool.take(limit=self._limit, wanted=self._is_wanted, fork=self.forks)
+            return self._pool.take(
+                limit=self._memory_limit, wanted=self._should_still_run, fork=self.may_use_fork
+            )
         finally:
-            self._waited, self._waits_since = clock.monotonic() - since, None
+            self._runner_wait_seconds, self._waiting_since = clock.monotonic() - since, None
 
-    def _is_wanted(self) -> bool:
+    def _should_still_run(self) -> bool:
         return self.switch.reason is None
 
-    def _is_too_late(self) -> bool:
+    def _is_claim_outdated(self) -> bool:
         """Whether the job has expired, been paused or fallen out of pace while the runner was starting."""
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
-        return self._is_paused(job) or self._needs_new_turn()
+        return self._is_paused(job) or self._must_hand_back_for_pace()
 
-    def _needs_new_turn(self) -> bool:
+    def _must_hand_back_for_pace(self) -> bool:
         """Whether the wait for a runner has delayed a rate-limited job so much that it must go back."""
         job = self.job
-        if job.spacing is None or self._waited <= max(PACE_SECONDS, PACE_SHARE * job.spacing):
+        if job.spacing is None or self._runner_wait_seconds <= max(
+            TOLERATED_DELAY_SECONDS, MAX_DELAY_SHARE * job.spacing
+        ):
             return False
-        if self._pool.out_of_pace.count(job.job_id) <= PACE_HAND_BACKS:
+        if self._pool.pace_hand_backs.increment(job.job_id) <= MAX_PACE_HAND_BACKS:
             return True
         line = "action=out_of_pace job=%s name=%s seconds=%.3f: it keeps getting new runners"
-        logger.warning(line, job.job_id, job.name, self._waited)
+        logger.warning(line, job.job_id, job.name, self._runner_wait_seconds)
         return False
 
-    def _withdrawn(self) -> Report:
+    def _hand_back_unstarted(self) -> Report:
         """Hand the job back as if it had only been prefetched."""
-        self.taken_at = None
-        return self.never_ran()
+        self.slot_taken_at = None
+        return self.report_never_started()
 
-    def _take_turn(self) -> None:
+    def _wait_for_atomic_turn(self) -> None:
         """On SQLite, take turns with the worker's other atomic jobs, so that the heartbeat can write."""
-        self.taken_at = (
+        self.slot_taken_at = (
             clock.monotonic()
         )  # don't count the runner's startup in this wait, or the job's duration
         if self._task.atomic:
-            self._turn.enter_context(turn(self.using, self._waits_to_begin))
+            self._turn.enter_context(sqlite_writer_lock(self.using, self._check_while_waiting))
 
     @property
     def can_batch(self) -> bool:
         """Whether the attempt may run briefly without being watched by the worker."""
-        return self._limit is None and not self._task.atomic and self.job.may_prefetch
+        return self._memory_limit is None and not self._task.atomic and self.job.may_prefetch
 
-    def send(self, runner: Runner, followers: Sequence[Execution]) -> Death | None:
+    def send(self, runner: Runner, followers: Sequence[Execution]) -> RunnerDeath | None:
         """Send the batch that begins with this attempt. On failure, return why the runner must be killed."""
         self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
         runner.jobs += 1
-        runner.page.write_stop(self.switch)
+        runner.page.write_stop_switch(self.switch)
         marks_using = self.host.marks_using or self.using
         try:
             runner.channel.send(
-                messages.Run(
+                messages.RunAttempts(
                     jobs=[(each.job, each.claimed_at) for each in (self, *followers)],
                     worker=self.host.worker,
                     using=self.using,
                     marks_using=marks_using,
-                    doubted_at=connections.doubted_at(),
+                    doubted_at=connections.suspect_cutoff(),
                     keeps_logs=self.log is not None,
                     route=sessions.route_of(marks_using),
                 )
             )
         except Exception as error:
-            return _broken(runner, error)
+            return _death_from_socket_error(runner, error)
         return None
 
-    def follow(self, earlier: "WatchingExecution", runner: Runner) -> None:
+    def mark_started_after(self, earlier: "ParentExecution", runner: Runner) -> None:
         """Record that the runner has finished ``earlier`` and moved on to this attempt."""
-        self.taken_at = self._sent_at = earlier.ended_at
+        self.slot_taken_at = self._sent_at = earlier.ended_at
         self._earlier_start = earlier.started_at or earlier._earlier_start
         runner.jobs += 1
 
-    def perhaps_ran(self) -> Report:
+    def report_possibly_started(self) -> Report:
         """Report a follower as released and as started, because nothing proves that it did not start."""
-        self.taken_at = self.started_at = clock.monotonic()
-        return self._ended(Released())
+        self.slot_taken_at = self.started_at = clock.monotonic()
+        return self._end_attempt(Released())
 
-    def read_end(self, runner: Runner) -> Death | None:
+    def read_until_ended(self, runner: Runner) -> RunnerDeath | None:
         """Read the messages of a finished attempt. On failure, return why the runner must be killed."""
         before: list[messages.Message] = []
         since = clock.monotonic()
         try:
-            while not isinstance(message := runner.receive(), messages.Ended):
+            while not isinstance(message := runner.receive(), messages.AttemptEnded):
                 if message is not None:
                     before.append(message)
                 elif runner.is_gone:
-                    return Death(runner.how_it_ended())
-                elif clock.monotonic() - since >= BEGIN_WITHIN:
-                    return Death("hung, and was killed")
-            self._handle(message)  # before the others, because it has the handler's start time
+                    return RunnerDeath(runner.describe_end())
+                elif clock.monotonic() - since >= HANDLER_START_TIMEOUT_SECONDS:
+                    return RunnerDeath("hung, and was killed")
+            self._handle_message(message)  # before the others, because it has the handler's start time
         except Exception as error:
-            return _broken(runner, error)
+            return _death_from_socket_error(runner, error)
         finally:
             for each in before:
-                self._handle(each)
+                self._handle_message(each)
         return None
 
-    def see_out(self, runner: Runner, death: Death | None) -> Report:
+    def watch_until_end(self, runner: Runner, death: RunnerDeath | None) -> Report:
         """Watch a batch's last attempt, unless ``death`` is set. Then release or kill the runner."""
         try:
             death = death or self._watch(runner)
         except Exception as error:
-            death = _broken(runner, error)
+            death = _death_from_socket_error(runner, error)
         if death is not None:
-            return self._after_death(runner, death)
-        assert self._end is not None  # noqa: S101 - ``_watch`` returns None only after this message
+            return self._kill_and_report(runner, death)
+        assert self._ended_message is not None  # noqa: S101 - ``_watch`` returns None only after this message
         self._read_progress(runner)
         # A handler that stops on request leaves its subprocesses running, and they would overlap the retry.
-        stopped = self.switch.reason is not None or self._has_left_programs(runner)
+        stopped = self.switch.reason is not None or self._failure_left_subprocesses(runner)
         if stopped:
-            runner.programs.kill()
-        if stopped or self._end.spoiled:
+            runner.subprocesses.kill()
+        if stopped or self._ended_message.must_replace_runner:
             self._pool.dismiss(runner)
         else:
             self._pool.give_back(runner)
-        return self.report_of_end()
+        return self.build_final_report()
 
-    def _has_left_programs(self, runner: Runner) -> bool:
+    def _failure_left_subprocesses(self, runner: Runner) -> bool:
         """Whether the attempt has failed and left subprocesses running.
 
         The runner is then dismissed too, because it may have kept one of the subprocesses for later jobs.
         """
-        if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
+        if (
+            self._task.is_celery
+            or self._ended_message is None
+            or not isinstance(self._ended_message.outcome, Failed)
+        ):
             return False
-        return runner.programs.any_started(since=self._sent_at or 0.0)
+        return runner.subprocesses.any_started(since=self._sent_at or 0.0)
 
-    def _watch(self, runner: Runner) -> Death | None:
+    def _watch(self, runner: Runner) -> RunnerDeath | None:
         """Poll the runner. Return None when the attempt ends, or else why the runner must be killed."""
         while True:
             message = runner.receive()
-            self._read_start(runner)
+            self._read_start_time(runner)
             if message is not None:
-                self._handle(message)
-            if self._end is not None:
+                self._handle_message(message)
+            if self._ended_message is not None:
                 return None
             self._read_progress(runner)
-            reason = self._mirror_switch(runner)
+            reason = self._sync_stop_switch(runner)
             if message is None and runner.is_gone:
-                return Death(runner.how_it_ended(), reason)
-            if (how := self._why_kill(runner, reason)) is not None:
-                if reason is None or not runner.unwind():
-                    runner.ask_for_stack()
-                return Death(f"{how}, and was killed", reason)
+                return RunnerDeath(runner.describe_end(), reason)
+            if (how := self._reason_to_kill(runner, reason)) is not None:
+                if reason is None or not runner.interrupt_handler():
+                    runner.request_stack_dump()
+                return RunnerDeath(f"{how}, and was killed", reason)
 
-    def _handle(self, message: messages.Message) -> None:  # noqa: C901 - a flat table of the messages
+    def _handle_message(self, message: messages.Message) -> None:  # noqa: C901 - a flat table of the messages
         match message:
             case messages.Committing(success):
-                self.recorded = self._report(success)
+                self.recorded = self._build_report(success)
             case messages.RolledBack():
                 self.recorded = None
             case messages.Committed():
-                self.landed = True
+                self.is_committed = True
                 self._turn.close()
             case messages.Completed():
-                self._completed()
-            case messages.Recounted(failures, max_attempts):
-                self.count_from(failures, max_attempts)
-            case messages.Retimed(seconds):
-                self.time_step(seconds)
-            case messages.Logged(key, text) if self.log is not None and key == self.job.key:
+                self._notify_committed()
+            case messages.FailureCountChanged(failures, max_attempts):
+                self.set_failure_counts(failures, max_attempts)
+            case messages.StepTimeoutChanged(seconds):
+                self.set_step_timeout(seconds)
+            case messages.LogChunk(key, text) if self.log is not None and key == self.job.key:
                 self.log.add(text)
-            case messages.Ended():
-                self._end = message
-                self._note_start(message.started_at)
+            case messages.AttemptEnded():
+                self._ended_message = message
+                self._record_start_time(message.started_at)
 
-    def _read_start(self, runner: Runner) -> None:
+    def _read_start_time(self, runner: Runner) -> None:
         if (at := runner.page.started_at) != self._earlier_start:
-            self._note_start(at)
+            self._record_start_time(at)
 
-    def _note_start(self, at: float | None) -> None:
+    def _record_start_time(self, at: float | None) -> None:
         if self.started_at is None and at is not None:
             self.started_at = at
-            if self.began is not None:
-                self.began(self)
+            if self.on_started is not None:
+                self.on_started(self)
 
     def _read_progress(self, runner: Runner) -> None:
         progress = runner.page.read_progress(self.job)
@@ -324,65 +341,70 @@ class WatchingExecution(Execution):
             self._progress = progress
             self.notes.set_progress(progress)
 
-    def _mirror_switch(self, runner: Runner) -> StopReason | None:
+    def _sync_stop_switch(self, runner: Runner) -> StopReason | None:
         """Synchronize the worker's and the runner's stop switches, and return the reason to stop."""
-        if self.landed:  # repeated at each poll, because a heartbeat mistakes the finished job for a lost one
+        if (
+            self.is_committed
+        ):  # repeated at each poll, because a heartbeat mistakes the finished job for a lost one
             self.switch.complete()
             # The driver drops the timeout after the success, so the handler could keep its slot forever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
                 self.switch.request_stop(StopReason.TIMEOUT)
-        self.switch.safe = runner.page.safe
-        runner.page.write_stop(self.switch)
+        self.switch.holds_write_lock = runner.page.holds_write_lock
+        runner.page.write_stop_switch(self.switch)
         return self.switch.reason
 
-    def _why_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
+    def _reason_to_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
         now = clock.monotonic()
-        self._stopped_at = None if reason is None else self._stopped_at or now
+        self._stop_requested_at = None if reason is None else self._stop_requested_at or now
         if reason is StopReason.TIMEOUT and self._task.has_hard_timeout:
             return "reached its time limit"
         if reason is StopReason.CANCEL and self._task.is_celery:  # Celery tasks can't see a stop request
             return "had a cancelled task"
-        if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
-            return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
+        if reason is not None and now - (self._stop_requested_at or now) >= KILL_AFTER_SECONDS:
+            return f"did not stop within {KILL_AFTER_SECONDS:g} s ({reason.value})"
         if self.started_at is None:
-            within = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
+            within = START_TIMEOUT_SECONDS if runner.jobs == 1 else HANDLER_START_TIMEOUT_SECONDS
             return "hung" if now - (self._sent_at or now) >= within else None
-        if self._limit is not None and (size := self._size(runner, self._limit)) > self._limit:
+        if (
+            self._memory_limit is not None
+            and (size := self._memory_used(runner, self._memory_limit)) > self._memory_limit
+        ):
             return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None
 
-    def _size(self, runner: Runner, limit: int) -> int:
+    def _memory_used(self, runner: Runner, limit: int) -> int:
         """Return the bytes that count against ``max_memory``."""
         own = runner.size
-        return own + (0 if self._meter is None else self._meter.read(runner.programs, room=limit - own))
+        return own + (0 if self._meter is None else self._meter.read(runner.subprocesses, room=limit - own))
 
-    def _after_death(self, runner: Runner, death: Death) -> Report:
+    def _kill_and_report(self, runner: Runner, death: RunnerDeath) -> Report:
         runner.kill()
         # The handler may have begun, committed or ended between the last poll and the kill.
-        self._read_start(runner)
+        self._read_start_time(runner)
         with suppress(Exception):
-            while self._end is None and (message := runner.channel.receive(0.0)) is not None:
-                self._handle(message)
+            while self._ended_message is None and (message := runner.channel.receive(0.0)) is not None:
+                self._handle_message(message)
         self._read_progress(runner)
-        stack = storable(runner.stack())
+        stack = to_storable_text(runner.stack())
         runner.close()
-        if self._end is not None:
-            return self.report_of_end()
+        if self._ended_message is not None:
+            return self.build_final_report()
         line = "action=process_ended job=%s name=%s attempt=%s pid=%s: its runner %s"
         logger.warning(line, self.job.job_id, self.job.name, self.job.start_number, runner.pid, death.how)
-        self.switch.safe = False
-        outcome = self._outcome_of(death, stack)
+        self.switch.holds_write_lock = False
+        outcome = self._outcome_after_death(death, stack)
         if isinstance(outcome, Failed | TimedOut | InDoubt):
             self.error = _with_note(ProcessDied(f"its runner {death.how}"), stack)
-        return self._ended(outcome)
+        return self._end_attempt(outcome)
 
-    def _outcome_of(self, death: Death, stack: str) -> Outcome:
+    def _outcome_after_death(self, death: RunnerDeath, stack: str) -> Outcome:
         if self.started_at is None and death.reason is None:
-            return Unroutable(storable(NOT_BEGUN_CAUSE + death.how))
-        error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
+            return Unroutable(to_storable_text(NOT_BEGUN_CAUSE + death.how))
+        error = _with_stack(describe_error(ProcessDied(f"its runner {death.how}")), stack)
         if death.reason is StopReason.TIMEOUT:
-            error = timed_out(self.deadline.timeout, traceback=error.traceback).error
-        if self.recorded is not None and not self.landed:
+            error = timeout_outcome(self.deadline.timeout, traceback=error.traceback).error
+        if self.recorded is not None and not self.is_committed:
             return InDoubt(error)  # only the job's history shows whether the COMMIT took effect
         if death.reason is StopReason.TIMEOUT:
             return TimedOut(error)
@@ -390,29 +412,31 @@ class WatchingExecution(Execution):
             return Failed(error)
         if self.switch.reason is StopReason.SHUTDOWN:
             return Released(message=RUNNER_KILLED_MESSAGE)  # a step may have run without a record
-        return outcomes.stopped(self)
+        return outcomes.from_stop_request(self)
 
-    def report_of_end(self) -> Report:
+    def build_final_report(self) -> Report:
         """Build the report from the runner's last message.
 
         The real exception stays in the runner, so logs and signals get a ``FailedInProcess`` instead.
         """
-        end = self._end
-        assert end is not None and self.taken_at is not None  # noqa: S101, PT018 - it has run
+        end = self._ended_message
+        assert end is not None and self.slot_taken_at is not None  # noqa: S101, PT018 - it has run
         self.ended_at = end.ended_at
         notes = self.notes
         notes.error_tracked, notes.step, notes.step_errors = end.error_tracked, end.step, end.step_errors
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)
-        report = self._report(end.outcome, settled=end.settled)
-        self.report = report._replace(tags=end.tags, took=end.ended_at - self.taken_at)
+        report = self._build_report(end.outcome, settled=end.settled)
+        self.report = report._replace(tags=end.tags, took=end.ended_at - self.slot_taken_at)
         return self.report
 
 
-def _broken(runner: Runner, error: Exception) -> Death:
+def _death_from_socket_error(runner: Runner, error: Exception) -> RunnerDeath:
     """Describe a socket error: the runner has died or stopped reading, or its handler wrote to the socket."""
-    return Death(runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed")
+    return RunnerDeath(
+        runner.describe_end() if runner.is_gone else f"broke its socket ({error!r}), and was killed"
+    )
 
 
 def _with_stack(error: ErrorInfo, stack: str) -> ErrorInfo:

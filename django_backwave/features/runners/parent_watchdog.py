@@ -7,24 +7,26 @@ import time
 
 from django_backwave import system
 from django_backwave.client.context import StopSwitch
-from django_backwave.features.runners.runner import KILL_AFTER, Inheritance
+from django_backwave.features.runners.runner import KILL_AFTER_SECONDS, InheritedResources
 from django_backwave.features.runners.shared_memory import SharedPage
-from django_backwave.system.linux import Life
+from django_backwave.system.linux import ProcessWatch
 from django_backwave.worker import clock
 from django_backwave.worker.database import keepalives
 
-CHECK_EVERY = 0.25
+CHECK_INTERVAL_SECONDS = 0.25
 
 #: The watchdog waits this much longer than the worker, because the worker's kill also records the stack.
-MARGIN = 1.0
+KILL_MARGIN_SECONDS = 1.0
 
 
-class Guard:
+class ParentWatchdog:
     """Stops a frozen worker's handler from outliving its lease and overlapping the job's next attempt."""
 
-    def __init__(self, inheritance: Inheritance, *, is_fork: bool) -> None:
+    def __init__(self, inheritance: InheritedResources, *, is_fork: bool) -> None:
         self._worker, self._stack = inheritance.worker, inheritance.stack
-        self._life = Life(self._worker) if is_fork else None  # a forked runner's parent is the fork server
+        self._life = (
+            ProcessWatch(self._worker) if is_fork else None
+        )  # a forked runner's parent is the fork server
         # On systems without a signal to request a stack dump, the worker requests it on the shared page.
         self._page = SharedPage(inheritance.page) if system.STACK_SIGNAL is None else None
         self.switch: StopSwitch | None = None  # the stop switch of the running attempt
@@ -38,8 +40,8 @@ class Guard:
     def _run(self) -> None:
         stopped: StopSwitch | None = None
         since = 0.0
-        while not (system.is_orphan(self._worker) if self._life is None else self._life.is_over):
-            if self._page is not None and self._page.is_doomed:
+        while not (system.is_orphan(self._worker) if self._life is None else self._life.has_exited):
+            if self._page is not None and self._page.is_kill_pending:
                 faulthandler.dump_traceback(self._stack)
                 break
             switch, now = self.switch, clock.monotonic()
@@ -47,8 +49,8 @@ class Guard:
                 stopped = None
             elif switch is not stopped:
                 stopped, since = switch, now
-            elif now - since >= KILL_AFTER + MARGIN:
+            elif now - since >= KILL_AFTER_SECONDS + KILL_MARGIN_SECONDS:
                 break
             keepalives.cut_unacknowledged()
-            time.sleep(CHECK_EVERY)
-        system.die_with_programs()
+            time.sleep(CHECK_INTERVAL_SECONDS)
+        system.kill_self_and_subprocesses()

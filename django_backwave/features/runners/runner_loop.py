@@ -18,13 +18,13 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Stopped
 from django_backwave.features.runners import batch_permits, messages
-from django_backwave.features.runners.child_execution import InsideExecution, LogToWorker
-from django_backwave.features.runners.parent_watchdog import Guard
-from django_backwave.features.runners.runner import Inheritance
+from django_backwave.features.runners.child_execution import ChildExecution, LogToWorker
+from django_backwave.features.runners.parent_watchdog import ParentWatchdog
+from django_backwave.features.runners.runner import InheritedResources
 from django_backwave.features.runners.shared_memory import SharedPage
 from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
-from django_backwave.store.database.timeouts import end_statements_with_client
+from django_backwave.store.database.timeouts import enable_client_connection_check
 from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database import (
     connect_retry,
@@ -36,35 +36,35 @@ from django_backwave.worker.database import (
     slot_connections,
 )
 from django_backwave.worker.database.connections import (
-    IDLE_FOR,
-    doubt_older,
-    doubted_at,
-    in_use,
-    separate_at_forks,
+    IDLE_TIMEOUT_SECONDS,
+    install_fork_hooks,
+    mark_suspect_before,
+    open_in_this_thread,
+    suspect_cutoff,
 )
 from django_backwave.worker.database.reset import close_all
-from django_backwave.worker.logger_guard import Loggers
+from django_backwave.worker.logger_guard import LoggerGuard
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.cleanup import CleanUp
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.cleanup import ThreadCleanup
+from django_backwave.worker.running.state import WorkerHost
 from django_backwave.worker.running.threads import base_context
 
 
-def reach_worker(inheritance: Inheritance) -> messages.Channel:
+def connect_to_worker(inheritance: InheritedResources) -> messages.Channel:
     """Return the channel to the worker. Call this first: importing the project may need a connection."""
     connect_retry.install()
-    system.die_with_stack(inheritance.stack)  # before the imports, which may hang
+    system.register_stack_dump_signal(inheritance.stack)  # before the imports, which may hang
     end = system.inherited_socket(inheritance.channel)
     end.setblocking(True)  # whatever socket.setdefaulttimeout() says
     channel = messages.Channel(end)
-    connect_retry.report_to(channel.send)
-    reserved.current = _WorkersConfirmations(channel, SharedPage(inheritance.page))
+    connect_retry.forward_refusals_to(channel.send)
+    reserved.current = _RemoteConfirmations(channel, SharedPage(inheritance.page))
     return channel
 
 
-class _WorkersConfirmations(reserved.Confirmations):
+class _RemoteConfirmations(reserved.ConnectionConfirmations):
     """Asks the worker to confirm its connections by a message, and reads the answer from the shared page."""
 
     def __init__(self, channel: messages.Channel, page: SharedPage) -> None:
@@ -75,64 +75,64 @@ class _WorkersConfirmations(reserved.Confirmations):
         return self._page.confirmed_at
 
 
-def serve_as_fork(loggers: Loggers, inheritance: Inheritance) -> NoReturn:
+def serve_as_fork(loggers: LoggerGuard, inheritance: InheritedResources) -> NoReturn:
     """Run the main loop of a runner that the fork server has forked."""
-    serve(inheritance, reach_worker(inheritance), loggers, is_fork=True)
+    serve(inheritance, connect_to_worker(inheritance), loggers, is_fork=True)
 
 
 def serve(
-    inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, *, is_fork: bool
+    inheritance: InheritedResources, channel: messages.Channel, loggers: LoggerGuard, *, is_fork: bool
 ) -> NoReturn:
     """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
     # are caught and not ignored, because a handler's subprocesses would inherit SIG_IGN.
-    with signals.caught(lambda *_: None):
+    with signals.handling_stop_signals(lambda *_: None):
         system.become_runner()
-        watchdog = Guard(inheritance, is_fork=is_fork)
+        watchdog = ParentWatchdog(inheritance, is_fork=is_fork)
         watchdog.start()
-        around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
-        _prepare()
+        around = hooks.around_hooks()  # loaded here, so a wrong path stops the runner and fails no job
+        _prepare_connections()
         runner_started.send(BackWaveBackend, index=inheritance.number)
-        startup_context.remember(owns_process=True)
+        startup_context.capture_current(owns_process=True)
         memory.freeze_startup_objects()
-        _Loop(inheritance, channel, watchdog, loggers, around).run()
-        slot_connections.take_back()
+        _RunnerLoop(inheritance, channel, watchdog, loggers, around).run()
+        slot_connections.take_back_lent()
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         channel.close()
         end_process(0, close_files=not is_fork)  # a forked runner shares its open files with the worker
 
 
-def _prepare() -> None:
+def _prepare_connections() -> None:
     connections.close_all()
-    separate_at_forks()
+    install_fork_hooks()
     safeguards.install()
-    connection_created.connect(end_statements_with_client)
+    connection_created.connect(enable_client_connection_check)
 
 
-class _Loop:
+class _RunnerLoop:
     """Receives attempts from the worker, runs them, and cleans up after each, as a handler thread does."""
 
     def __init__(
         self,
-        inheritance: Inheritance,
+        inheritance: InheritedResources,
         channel: messages.Channel,
-        watchdog: Guard,
-        loggers: Loggers,
+        watchdog: ParentWatchdog,
+        loggers: LoggerGuard,
         around: tuple[hooks.Hook, ...],
     ) -> None:
         self._channel = channel
-        self._guard = watchdog
+        self._watchdog = watchdog
         self._loggers = loggers
         self._page = SharedPage(inheritance.page)
         self._stack = inheritance.stack
-        self._execution: InsideExecution | None = None
-        self._unwinds = False
+        self._execution: ChildExecution | None = None
+        self._is_unwinding = False
         if system.UNWIND_SIGNAL is not None:
-            signal.signal(system.UNWIND_SIGNAL, self._unwind)
+            signal.signal(system.UNWIND_SIGNAL, self._handle_unwind_signal)
         self._signals = SignalState(inheritance.stack)
         self._permits = inheritance.permits
-        self._clean_up = CleanUp(self._restore_process)
+        self._clean_up = ThreadCleanup(self._restore_process)
         self._around = around
         self._context = base_context()
         self._directory: str | None = None
@@ -141,31 +141,31 @@ class _Loop:
 
     def run(self) -> None:
         self._channel.send(messages.Ready())
-        while isinstance(order := self._next_order(), messages.Run | messages.Disconnect):
+        while isinstance(order := self._wait_for_command(), messages.RunAttempts | messages.Disconnect):
             if isinstance(order, messages.Disconnect):
-                shortage.stand_back(each.alias for each in in_use())
+                shortage.pause_connects(each.alias for each in open_in_this_thread())
                 close_all()
                 continue
-            connect_retry.waited_for.add(order.using)
-            sessions.remember(order.marks_using, order.route)
-            if order.doubted_at > doubted_at():
-                doubt_older(order.doubted_at)
+            connect_retry.retried_aliases.add(order.using)
+            sessions.set_route(order.marks_using, order.route)
+            if order.doubted_at > suspect_cutoff():
+                mark_suspect_before(order.doubted_at)
             self._run_batch(order)
 
-    def _next_order(self) -> messages.Message | None:
-        if (order := self._channel.receive(IDLE_FOR)) is not None:
+    def _wait_for_command(self) -> messages.Message | None:
+        if (order := self._channel.receive(IDLE_TIMEOUT_SECONDS)) is not None:
             return order
         slot_connections.close_idle()
         leaked_connections.close_unused()
         return self._channel.receive(None)
 
-    def _run_batch(self, order: messages.Run) -> None:
+    def _run_batch(self, order: messages.RunAttempts) -> None:
         last = len(order.jobs) - 1
-        host = Host(order.worker, order.using, order.marks_using, self._around)
+        host = WorkerHost(order.worker, order.using, order.marks_using, self._around)
         for number, (job, claimed_at) in enumerate(order.jobs):
             if 0 < number == last:  # the worker can read the other reports while this job runs
-                batch_permits.take_no_more(self._permits)
-            execution = self._execution = InsideExecution(
+                batch_permits.signal_batch_end(self._permits)
+            execution = self._execution = ChildExecution(
                 job,
                 claimed_at,
                 host,
@@ -175,24 +175,24 @@ class _Loop:
             )
             if order.keeps_logs:
                 execution.log = LogToWorker(job.key, self._channel)
-            end = self._attempt(execution)
+            end = self._run_attempt(execution)
             # Take the next permit before sending the report. After the report, the worker may already be
             # handing out the permits of its next batch.
-            may_go_on = number < last and not (end.spoiled or execution.ends_its_batch)
-            goes_on = may_go_on and batch_permits.take(self._permits)
+            may_go_on = number < last and not (end.must_replace_runner or execution.must_end_batch)
+            goes_on = may_go_on and batch_permits.take_permit(self._permits)
             if number < last and not goes_on:
-                batch_permits.take_no_more(self._permits)
+                batch_permits.signal_batch_end(self._permits)
             execution.close()
             self._execution = None
             self._channel.send(end)
             if not goes_on:
                 return
 
-    def _unwind(self, *_: object) -> None:
+    def _handle_unwind_signal(self, *_: object) -> None:
         """Raise Stopped in the handler. A kill is pending, so the runner dies when the handler has exited."""
-        if self._unwinds:
+        if self._is_unwinding:
             return
-        execution, self._unwinds = self._execution, True
+        execution, self._is_unwinding = self._execution, True
         if execution is None or not execution.may_be_interrupted:
             assert system.STACK_SIGNAL is not None  # noqa: S101 - every system with UNWIND_SIGNAL has it
             signal.raise_signal(system.STACK_SIGNAL)
@@ -206,25 +206,25 @@ class _Loop:
             with suppress(OSError):
                 os.chdir(self._directory)
 
-    def _attempt(self, execution: InsideExecution) -> messages.Ended:
+    def _run_attempt(self, execution: ChildExecution) -> messages.AttemptEnded:
         name = execution.job.name
-        self._guard.switch = execution.switch
-        context = startup_context.current.for_job(self._context)
+        self._watchdog.switch = execution.switch
+        context = startup_context.current.copy_for_job(self._context)
         # Log handlers and error trackers may run queries. So they run after the rollback, but before the
         # connections are lent to other threads.
-        report = self._clean_up.run(execution, context, lend=False)
+        report = self._clean_up.run_attempt(execution, context, lend=False)
         self._loggers.restore(lambda: [name])
-        error_tracked = context.run(execution.track_error, report)
-        self._clean_up.hygiene.lend()
-        self._guard.switch = None
-        return messages.Ended(
+        error_tracked = context.run(execution.report_to_error_trackers, report)
+        self._clean_up.connection_reset.lend()
+        self._watchdog.switch = None
+        return messages.AttemptEnded(
             started_at=execution.started_at,
             ended_at=clock.monotonic(),
             outcome=report.outcome,
             settled=report.settled,
             tags=report.tags,
             error_tracked=error_tracked,
-            spoiled=stray_loops.is_spoiled(),
+            must_replace_runner=stray_loops.thread_needs_replacing(),
             step=execution.notes.step,
             step_errors=execution.notes.step_errors,
         )

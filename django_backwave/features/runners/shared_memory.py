@@ -20,13 +20,13 @@ from django_backwave.core.work import Claimed
 from django_backwave.worker import clock
 
 #: The longest progress, with every character escaped, takes about 2,500 bytes.
-SIZE = 4096
+PAGE_BYTES = 4096
 
 # Offsets of the fields that the worker writes.
 _LEASE_ENDS = slice(0, 8)
 _REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
 _LEAVING = 22  # the worker is shutting down
-_DOOMED = 23
+_KILL_PENDING = 23
 _CONFIRMED_AT = slice(24, 32)
 
 # Offsets of the fields that the runner writes.
@@ -34,8 +34,8 @@ _SAFE = 32
 _STARTED_AT = slice(40, 48)
 _PROGRESS = 48
 
-_INSTANT = struct.Struct("d")
-_HEAD = struct.Struct("II")  # the length of a progress, and its checksum
+_TIMESTAMP = struct.Struct("d")
+_PROGRESS_HEADER = struct.Struct("II")  # the length of a progress, and its checksum
 _ALL_REASONS = tuple(StopReason)
 _NO_REASONS = bytes(len(StopReason))
 
@@ -45,74 +45,74 @@ class SharedPage:
 
     def __init__(self, descriptor: int) -> None:
         """Map the file of ``descriptor``, whose size is ``PAGE_BYTES``."""
-        self._memory = mmap.mmap(descriptor, SIZE)
+        self._memory = mmap.mmap(descriptor, PAGE_BYTES)
 
     def close(self) -> None:
         """Unmap the page."""
         self._memory.close()
 
-    def write_stop(self, switch: StopSwitch) -> None:
+    def write_stop_switch(self, switch: StopSwitch) -> None:
         """Copy the state of the worker's switch."""
-        self._memory[_LEASE_ENDS] = _INSTANT.pack(switch.lease_ends)
+        self._memory[_LEASE_ENDS] = _TIMESTAMP.pack(switch.lease_ends)
         self._memory[_REASONS] = (
             bytes(map(switch.was_requested, _ALL_REASONS)) if switch.any_requested else _NO_REASONS
         )
-        self._memory[_LEAVING] = switch.leaving
+        self._memory[_LEAVING] = switch.shutting_down
 
-    def read_stop(self, switch: StopSwitch) -> None:
+    def read_stop_switch(self, switch: StopSwitch) -> None:
         """Bring the runner's switch up to date."""
-        switch.extend(_INSTANT.unpack(self._memory[_LEASE_ENDS])[0])
-        switch.leaving = bool(self._memory[_LEAVING])
+        switch.extend(_TIMESTAMP.unpack(self._memory[_LEASE_ENDS])[0])
+        switch.shutting_down = bool(self._memory[_LEAVING])
         if (requested := self._memory[_REASONS]) != _NO_REASONS:
             for reason in compress(_ALL_REASONS, requested):
                 switch.request_stop(reason)
 
-    def doom(self) -> None:
+    def announce_kill(self) -> None:
         """Say that the runner is about to be killed."""
-        self._memory[_DOOMED] = True
+        self._memory[_KILL_PENDING] = True
 
     @property
-    def is_doomed(self) -> bool:
+    def is_kill_pending(self) -> bool:
         """Whether the worker has decided to kill the runner."""
-        return bool(self._memory[_DOOMED])
+        return bool(self._memory[_KILL_PENDING])
 
     @property
     def confirmed_at(self) -> float:
         """When the worker's poller and heartbeat last confirmed that they have their connections."""
-        return float(_INSTANT.unpack(self._memory[_CONFIRMED_AT])[0])
+        return float(_TIMESTAMP.unpack(self._memory[_CONFIRMED_AT])[0])
 
     @confirmed_at.setter
     def confirmed_at(self, value: float) -> None:
-        self._memory[_CONFIRMED_AT] = _INSTANT.pack(value)
+        self._memory[_CONFIRMED_AT] = _TIMESTAMP.pack(value)
 
     @property
-    def safe(self) -> bool:
+    def holds_write_lock(self) -> bool:
         """Whether the runner's handler holds SQLite's write lock."""
         return bool(self._memory[_SAFE])
 
-    @safe.setter
-    def safe(self, value: bool) -> None:
+    @holds_write_lock.setter
+    def holds_write_lock(self, value: bool) -> None:
         self._memory[_SAFE] = value
 
     @property
     def started_at(self) -> float:
         """The monotonic time at which the runner has last called a handler, or 0."""
-        return float(_INSTANT.unpack(self._memory[_STARTED_AT])[0])
+        return float(_TIMESTAMP.unpack(self._memory[_STARTED_AT])[0])
 
     @started_at.setter
     def started_at(self, value: float) -> None:
-        self._memory[_STARTED_AT] = _INSTANT.pack(value)
+        self._memory[_STARTED_AT] = _TIMESTAMP.pack(value)
 
     def write_progress(self, job: Claimed, progress: Progress) -> None:
         """Replace the progress."""
         text = json.dumps([progress.done, progress.total, progress.message]).encode()
-        data = _HEAD.pack(len(text), _checksum(job, text)) + text
+        data = _PROGRESS_HEADER.pack(len(text), _checksum(job, text)) + text
         self._memory[_PROGRESS : _PROGRESS + len(data)] = data
 
     def read_progress(self, job: Claimed) -> Progress | None:
         """Return this attempt's progress; None if it has none, or the runner is in the middle of a write."""
-        length, checksum = _HEAD.unpack_from(self._memory, _PROGRESS)
-        text = self._memory[_PROGRESS + _HEAD.size : _PROGRESS + _HEAD.size + length]
+        length, checksum = _PROGRESS_HEADER.unpack_from(self._memory, _PROGRESS)
+        text = self._memory[_PROGRESS + _PROGRESS_HEADER.size : _PROGRESS + _PROGRESS_HEADER.size + length]
         return Progress(*json.loads(text)) if length and checksum == _checksum(job, text) else None
 
 
@@ -137,41 +137,41 @@ class MirroredSwitch(StopSwitch):
         """Note that the job's success is committed. From now on a lost lease doesn't count."""
         self._completed = True
 
-    def end_if_doomed(self) -> None:
+    def die_if_kill_pending(self) -> None:
         """Die now if the worker has decided to kill this runner.
 
         The handler may have caught the signal that requests its stack, and then mistaken an interrupted call
         for a finished one.
         """
-        if (page := self._page) is not None and page.is_doomed:
+        if (page := self._page) is not None and page.is_kill_pending:
             system.kill(os.getpid())
 
     @property
-    def safe(self) -> bool:
+    def holds_write_lock(self) -> bool:
         """Whether the handler holds SQLite's write lock.
 
         The worker reads this from the page. Otherwise it would kill the handler whose lock holds up the
         heartbeat.
         """
-        return (page := self._page) is not None and page.safe
+        return (page := self._page) is not None and page.holds_write_lock
 
-    @safe.setter
-    def safe(self, value: bool) -> None:
+    @holds_write_lock.setter
+    def holds_write_lock(self, value: bool) -> None:
         if (page := self._page) is not None:
-            page.safe = value
+            page.holds_write_lock = value
 
     @property
     def lease_lost(self) -> bool:
         """Whether the lease is lost now. ``reason`` reads this first, which refreshes the switch."""
-        self._read()
+        self._refresh_from_page()
         return not self._completed and super().lease_lost
 
     @property
     def cancel_requested(self) -> bool:
         """Whether the worker has seen a cancel request."""
-        self._read()
+        self._refresh_from_page()
         return super().cancel_requested
 
-    def _read(self) -> None:
+    def _refresh_from_page(self) -> None:
         if (page := self._page) is not None:
-            page.read_stop(self)
+            page.read_stop_switch(self)

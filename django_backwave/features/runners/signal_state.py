@@ -40,6 +40,6 @@ class SignalState:
                 if _signal.getsignal(number) is not handler:
                     _signal.signal(number, handler)
         if self._stack is not None:
-            system.die_with_stack(self._stack)
+            system.register_stack_dump_signal(self._stack)
             faulthandler.enable(self._stack, all_threads=False)
         system.set_signal_mask(self._mask)

@@ -11,8 +11,8 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.worker.running.slots import Slots
-from django_backwave.worker.suppress_tracing import own_thread
-from django_backwave.worker.worker import CLOSE_WITHIN, Worker
+from django_backwave.worker.suppress_tracing import untraced_thread
+from django_backwave.worker.worker import CLOSE_TIMEOUT_SECONDS, Worker
 
 
 def run(worker: Worker, *, leave: Callable[[int], object]) -> int:
@@ -32,12 +32,12 @@ def _serve(worker: Worker, leave: Callable[[int], object], slots: Slots, watch: 
             code = watch()
         finally:
             slots.stop()
-            if worker.left_handlers or not has_returned.wait(CLOSE_WITHIN):
+            if worker.left_handlers_running or not has_returned.wait(CLOSE_TIMEOUT_SECONDS):
                 leave(code)
 
-    watcher = own_thread("watcher", watch_and_end)
+    watcher = untraced_thread("watcher", watch_and_end)
     watcher.start()
-    slots.serve_here(SignalState().restore)
+    slots.serve_in_main_thread(SignalState().restore)
     has_returned.set()
     watcher.join()
     return code

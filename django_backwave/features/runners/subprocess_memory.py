@@ -3,13 +3,13 @@
 from django_backwave import system
 
 
-class Meter:
+class SubprocessMemoryMeter:
     """Counts a subprocess only from its second reading: before its exec, it shows all the runner's memory."""
 
     def __init__(self) -> None:
         self._seen: set[int] = set()
 
-    def read(self, programs: system.Programs, *, room: int) -> int:
+    def read(self, programs: system.RunnerSubprocesses, *, room: int) -> int:
         """Return the subprocesses' memory in bytes.
 
         A cheap estimate is returned if it is at most ``room``. Otherwise the result is exact, and excludes
@@ -17,5 +17,5 @@ class Meter:
         """
         found = programs.pids()
         known, self._seen = found & self._seen, found
-        size = sum(map(system.resident_of, known))
-        return size if size <= room else sum(map(system.private_of, known))
+        size = sum(map(system.resident_bytes_of, known))
+        return size if size <= room else sum(map(system.private_bytes_of, known))

@@ -9,7 +9,7 @@ from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
 
-class Schedules(AddOn):
+class SchedulesAddOn(AddOn):
     """Runs the scheduler's thread.
 
     A draining worker has no scheduler. Nor has a worker of a second database: it would duplicate each job.

@@ -11,16 +11,16 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 #: A build that takes longer than this makes its schedule fail.
-HANGS_AFTER = 30.0
+BUILD_TIMEOUT_SECONDS = 30.0
 
 #: The most builds in progress for one job name. Each abandoned build keeps a thread and a connection.
-MOST_OF_A_NAME = 4
+MAX_BUILDS_PER_NAME = 4
 
 #: From this many builds in total, each job name may have only one.
-MANY = 16
+STRICT_LIMIT_THRESHOLD = 16
 
 #: At this many builds in total, no further job is built.
-MOST = 50
+MAX_BUILDS = 50
 
 
 class StillBuilding(Exception):
@@ -37,7 +37,7 @@ class _Build(NamedTuple):
     thread: int
 
 
-class Builds:
+class BuildTracker:
     """The builds in progress in one worker, by schedule id. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float] = float) -> None:
@@ -45,30 +45,30 @@ class Builds:
         self.monotonic = monotonic
         self._running: dict[str, _Build] = {}
 
-    def _alike(self, job_name: str) -> list[_Build]:
+    def _builds_with_name(self, job_name: str) -> list[_Build]:
         return [each for each in list(self._running.values()) if each.job_name == job_name]
 
-    def seconds_of(self, thread: threading.Thread) -> float:
+    def seconds_in_build(self, thread: threading.Thread) -> float:
         """Return for how long a thread has been in a build; 0 if it is in none."""
         began = (each.began for each in list(self._running.values()) if each.thread == thread.ident)
         return self.monotonic() - min(began, default=self.monotonic())
 
     @contextmanager
-    def of(self, schedule_id: str, job_name: str) -> Iterator[None]:
+    def track(self, schedule_id: str, job_name: str) -> Iterator[None]:
         """Track a build during the block. Raises StillBuilding or KeyOrHookHangs if others block it."""
         own, running, began = self._running.get(schedule_id), list(self._running.values()), self.monotonic()
-        alike = running if len(running) >= MOST else self._alike(job_name)
-        if own or len(alike) >= (MOST_OF_A_NAME if len(running) < MANY else 1):
-            raise self._refusal(own or max(alike, key=lambda each: each.began))
+        alike = running if len(running) >= MAX_BUILDS else self._builds_with_name(job_name)
+        if own or len(alike) >= (MAX_BUILDS_PER_NAME if len(running) < STRICT_LIMIT_THRESHOLD else 1):
+            raise self._error_for_blocking_build(own or max(alike, key=lambda each: each.began))
         self._running[schedule_id] = _Build(job_name, began, threading.get_ident())
         try:
             yield
         finally:
             self._running.pop(schedule_id, None)
 
-    def _refusal(self, build: _Build) -> Exception:
+    def _error_for_blocking_build(self, build: _Build) -> Exception:
         seconds, frame = self.monotonic() - build.began, sys._current_frames().get(build.thread)
-        if seconds < HANGS_AFTER:
+        if seconds < BUILD_TIMEOUT_SECONDS:
             return StillBuilding()
         where = "".join(traceback.format_stack(frame, limit=10)) if frame else ""
         return KeyOrHookHangs(

@@ -12,25 +12,25 @@ from django.apps import apps
 
 from django_backwave import conf, shards
 from django_backwave.client import discovery, registry
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
-from django_backwave.core.user_input import cleaned, nearest
+from django_backwave.core.user_input import clean_input, nearest_name
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
-from django_backwave.features.schedules.crontab import rule_of
-from django_backwave.features.schedules.decide import CODE, STORED, ScheduleRule
+from django_backwave.features.schedules.crontab import parse_rule
+from django_backwave.features.schedules.decide import CODE_PREFIX, STORED_PREFIX, ScheduleRule
 from django_backwave.features.schedules.definition import (
     Schedule,
+    as_schedulable_task,
     check_schedule_name,
     check_shard,
-    checked,
-    naming,
-    task_to_schedule,
+    name_schedule_in_errors,
+    validate_schedule,
 )
 
 if TYPE_CHECKING:
-    from django_backwave.features.schedules.reads import Status, Survey
+    from django_backwave.features.schedules.reads import Status, StatusReader
 
 
 class Origin(NamedTuple):
@@ -80,14 +80,14 @@ def schedule(
         >>> [f"{at:%a %H:%M}" for at in weekly.upcoming(2)]
         ['Mon 06:00', 'Mon 06:00']
     """
-    origin, own = _origin(), task_to_schedule(task)
+    origin, own = _find_origin(), as_schedulable_task(task)
     name = own.job_name if name is None else name
-    with naming(name):
-        made = checked(
+    with name_schedule_in_errors(name):
+        made = validate_schedule(
             Schedule(
-                id=CODE + check_schedule_name(name),
+                id=CODE_PREFIX + check_schedule_name(name),
                 task=own,
-                rule=rule_of(when, tz, name=check_schedule_name(name)),
+                rule=parse_rule(when, tz, name=check_schedule_name(name)),
                 args=args,
                 kwargs={} if kwargs is None else kwargs,
                 occurrence=occurrence,
@@ -107,7 +107,7 @@ def schedule(
     return made
 
 
-def _origin() -> Origin:
+def _find_origin() -> Origin:
     frames = [frame for frame, _ in walk_stack(sys._getframe(2))]
     imported = (frame.f_globals for frame in frames if frame.f_code.co_name == "<module>")
     if not apps.ready:
@@ -127,22 +127,24 @@ def all_declared() -> dict[str, Schedule]:
     return {id: made for id, (made, _) in list(_declared.items())}
 
 
-def declared(using: str | None = None) -> dict[str, Schedule]:
+def declared_schedules(using: str | None = None) -> dict[str, Schedule]:
     """Return the schedules declared for a database, by default the jobs'. Without shards, return all."""
-    here = shards.known(using) or jobs_database()
+    here = shards.alias_if_sharded(using) or jobs_database()
     return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
 
 
 def declared_rules(using: str | None = None) -> dict[str, ScheduleRule]:
     """Return the rules of a database's declared schedules by id."""
-    return {id: made.rule for id, made in declared(using).items()}
+    return {id: made.rule for id, made in declared_schedules(using).items()}
 
 
-def shard_of(name: object) -> str | None:
+def shard_of_schedule(name: object) -> str | None:
     """Return the shard of the declared schedule with this name or id; None inside ``on_shard()``."""
-    if conf.chosen.get() or not conf.shards() or not isinstance(name, str):
+    if conf.block_database.get() or not conf.shards() or not isinstance(name, str):
         return None
-    made = all_declared().get(CODE + cleaned(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE))
+    made = all_declared().get(
+        CODE_PREFIX + clean_input(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE_PREFIX)
+    )
     return made.shard if made else None
 
 
@@ -151,30 +153,36 @@ def declaring_modules() -> dict[str, str]:
     return {made.name: origin.module for made, origin in _declared.values() if not origin.at_startup}
 
 
-def find(name: str, survey: Survey | None = None) -> Status:
+def find_schedule(name: str, survey: StatusReader | None = None) -> Status:
     """Return the declared or stored schedule with a name or id. Raises ScheduleNotFound."""
-    from django_backwave.features.schedules.reads import Survey  # this module may load before the models
+    from django_backwave.features.schedules.reads import (
+        StatusReader,  # this module may load before the models
+    )
 
     if not isinstance(name, str):
-        raise TypeError(f"Give a schedule's name, such as 'shop.jobs.sync_stock', got {shown(name)}.")
-    survey = survey or Survey(declared_rules(), using=jobs_database())
+        raise TypeError(f"Give a schedule's name, such as 'shop.jobs.sync_stock', got {short_repr(name)}.")
+    survey = survey or StatusReader(declared_rules(), using=jobs_database())
     typed = name[: 2 * SCHEDULE_ID_LENGTH]
-    for text in filter(str.isprintable, dict.fromkeys([typed, cleaned(typed)])):
-        found = survey.find([text] if text.startswith((CODE, STORED)) else [CODE + text, STORED + text])
+    for text in filter(str.isprintable, dict.fromkeys([typed, clean_input(typed)])):
+        found = survey.find(
+            [text]
+            if text.startswith((CODE_PREFIX, STORED_PREFIX))
+            else [CODE_PREFIX + text, STORED_PREFIX + text]
+        )
         if len(found) > 1:
             raise InvalidSchedule(
-                f"Two schedules have this name. Write {CODE + text!r} or {STORED + text!r}."
+                f"Two schedules have this name. Write {CODE_PREFIX + text!r} or {STORED_PREFIX + text!r}."
             )
         if found:
-            return _until_moved(found[0], survey)
-    meant = nearest(typed, [each.name for each in declared().values()])
+            return _status_under_active_name(found[0], survey)
+    meant = nearest_name(typed, [each.name for each in declared_schedules().values()])
     advice = f"Did you mean {meant!r}?" if meant else "manage.py backwave_status lists schedules."
     if conf.shards():
         advice += f" Only {jobs_database()!r} was searched: on_shard() names another shard."
-    raise ScheduleNotFound(f"No schedule is declared or stored as {shown(name)}. {advice}")
+    raise ScheduleNotFound(f"No schedule is declared or stored as {short_repr(name)}. {advice}")
 
 
-def _until_moved(status: Status, survey: Survey) -> Status:
+def _status_under_active_name(status: Status, survey: StatusReader) -> Status:
     """If a job was renamed, return the status of its schedule under the name that workers actually use."""
     from django_backwave.features.schedules.reads import Condition
 
@@ -188,9 +196,9 @@ def _until_moved(status: Status, survey: Survey) -> Status:
     return max(survey.find(former), key=lambda each: each.row.done_until, default=status)
 
 
-def declaring(schedule_id: str) -> Schedule | None:
+def find_declared_schedule(schedule_id: str) -> Schedule | None:
     """Return the declared schedule that has this id, or had it before its job was renamed."""
-    own = declared()
+    own = declared_schedules()
     return own.get(schedule_id) or next(
         (each for each in own.values() if schedule_id in each.former_ids), None
     )

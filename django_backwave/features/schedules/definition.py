@@ -16,29 +16,35 @@ from django.db.models import Model
 from django_backwave import conf, system
 from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
-from django_backwave.client.arguments.decode import rebuilt, rows_in
+from django_backwave.client.arguments.decode import decode_call, instances_in_call
 from django_backwave.client.arguments.encode import encode_call
-from django_backwave.client.arguments.type_tags import Call, call_in, has_tags, read_call
-from django_backwave.client.jobs import BackWaveTask, adopt
-from django_backwave.client.name_checks import checked_word
-from django_backwave.client.payload import shown
+from django_backwave.client.arguments.type_tags import Call, has_tags, parse_payload, unescape_call
+from django_backwave.client.jobs import BackWaveTask, as_backwave_task
+from django_backwave.client.name_checks import check_short_string
+from django_backwave.client.payload import short_repr
 from django_backwave.compat import AnyTask, Task
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
+from django_backwave.core.bounds import MAX_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.keys import LASTING, OnConflict, Window
-from django_backwave.core.user_input import nearest
+from django_backwave.core.keys import PERMANENT_WINDOWS, OnConflict, Window
+from django_backwave.core.user_input import nearest_name
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
-from django_backwave.features.schedules.crontab import stored_rule
-from django_backwave.features.schedules.decide import CODE, STORED, Row, ScheduleRule, key_of
-from django_backwave.features.schedules.occurrence import as_annotated
+from django_backwave.features.schedules.crontab import parse_stored_rule
+from django_backwave.features.schedules.decide import (
+    CODE_PREFIX,
+    STORED_PREFIX,
+    ScheduleRow,
+    ScheduleRule,
+    overlap_key,
+)
+from django_backwave.features.schedules.occurrence import convert_to_annotated_type
 
 #: A placeholder for the occurrence while a definition is validated.
-_SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
+_SAMPLE_OCCURRENCE = datetime(2000, 1, 1, tzinfo=UTC)
 
-#: The next date after ``_SAMPLE`` with the same month, day, weekday and week number.
-_SAME_CALENDAR = _SAMPLE.replace(year=2028)
+#: The next date after ``_SAMPLE_OCCURRENCE`` with the same month, day, weekday and week number.
+_SAME_CALENDAR = _SAMPLE_OCCURRENCE.replace(year=2028)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,21 +82,25 @@ class Schedule:
     @property
     def former_ids(self) -> list[str]:
         """The schedule's ids from before its job was renamed, if the schedule is named after its job."""
-        return [CODE + each for each in self.task.aliases] if self.id == CODE + self.task.job_name else []
+        return (
+            [CODE_PREFIX + each for each in self.task.aliases]
+            if self.id == CODE_PREFIX + self.task.job_name
+            else []
+        )
 
     def upcoming(self, count: int = 5) -> list[datetime]:
         """Return the next occurrences in the schedule's zone, without regard to a pause or an override."""
-        return next_times(self.rule, count)
+        return next_occurrences(self.rule, count)
 
-    def under(self, row: Row) -> Schedule:
+    def with_override(self, row: ScheduleRow) -> Schedule:
         """Return the schedule with its row's override, whose zone then applies to ``occurrence``."""
-        return replace(self, rule=stored_rule(row.override)) if row.override else self
+        return replace(self, rule=parse_stored_rule(row.override)) if row.override else self
 
-    def jobs_for(self, occurrences: Sequence[datetime], at: datetime) -> dict[datetime, NewJob]:
+    def build_jobs(self, occurrences: Sequence[datetime], at: datetime) -> dict[datetime, NewJob]:
         """Return the job of each occurrence that has not expired. Calls the key function and the hooks."""
         task = self.task
         if self.one_at_a_time:
-            key, occurrences = keys.FixedKey(self._own_key()), occurrences[-1:]
+            key, occurrences = keys.FixedKey(self._overlap_key()), occurrences[-1:]
             task = task.with_checked(key=key, unique_for=Window.UNFINISHED, on_conflict=OnConflict.RETURN)
         jobs = {}
         for occurrence in occurrences:
@@ -100,41 +110,43 @@ class Schedule:
                 # Decode the arguments only if a key or a lane needs them. Otherwise type tags that no longer
                 # fit make an unroutable job, instead of failing the schedule.
                 needs_values = self.task.key or task.limit or task.turns or task.sequence
-                args, kwargs = self._values(occurrence) if needs_values else ([], {})
-                intent = keys.intent_of(task, args, kwargs)
+                args, kwargs = self._decoded_arguments(occurrence) if needs_values else ([], {})
+                intent = keys.build_intent(task, args, kwargs)
                 jobs[occurrence] = NewJob(
                     id=new_id(),
-                    payload=encode_call(task, self.args, self._kwargs_as_annotated(occurrence)).text,
+                    payload=encode_call(task, self.args, self._handler_kwargs(occurrence)).text,
                     intent=intent and intent._replace(occurrence=occurrence.astimezone(self.rule.zone)),
                     headers=hooks.headers_for(task),
-                    sequence=keys.sequence_of(task, args, kwargs),
+                    sequence=keys.build_sequence_name(task, args, kwargs),
                     **task.shared_fields(),
-                    **lanes.fields_of(task, args, kwargs),
+                    **lanes.lane_fields(task, args, kwargs),
                 )._replace(expires=expires)
         return jobs
 
-    def _own_key(self) -> str:
+    def _overlap_key(self) -> str:
         """Return the key for the jobs. A former name's key is used while an unfinished job still has it."""
         from django_backwave.store.reads import generations  # this module may load before the models
 
-        former = map(key_of, self.former_ids)
+        former = map(overlap_key, self.former_ids)
         busy = (key for key in former if generations.is_unfinished_anywhere(key, using=jobs_database()))
-        return next(busy, key_of(self.id))
+        return next(busy, overlap_key(self.id))
 
-    def _kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
+    def _occurrence_kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
         if self.occurrence is None:
             return self.kwargs
         parameter, _, pattern = self.occurrence.partition(":")
-        local = self.rule.as_named(occurrence)
+        local = self.rule.to_local_time(occurrence)
         return {**self.kwargs, parameter: system.strftime(local, pattern) if pattern else local.isoformat()}
 
-    def _kwargs_as_annotated(self, occurrence: datetime) -> Mapping[str, Any]:
+    def _handler_kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
         """Return the handler's kwargs. Keys and lanes use ``_occurrence_kwargs``, which keeps the string."""
-        kwargs = self._kwargs(occurrence)
+        kwargs = self._occurrence_kwargs(occurrence)
         if self.occurrence is None:
             return kwargs
         parameter = self.occurrence.partition(":")[0]
-        value = as_annotated(self.task, parameter, kwargs[parameter], self.rule.as_named(occurrence))
+        value = convert_to_annotated_type(
+            self.task, parameter, kwargs[parameter], self.rule.to_local_time(occurrence)
+        )
         return {**kwargs, parameter: value}
 
     @property
@@ -143,15 +155,15 @@ class Schedule:
         args, kwargs = list(self.args), dict(self.kwargs)
         return Call(args, kwargs, has_tags([args, kwargs]))
 
-    def _values(self, occurrence: datetime) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    def _decoded_arguments(self, occurrence: datetime) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return an occurrence's arguments with their type tags decoded. Raises InvalidArguments."""
-        call = rebuilt(self.task, self.call._replace(kwargs=dict(self._kwargs(occurrence))))
+        call = decode_call(self.task, self.call._replace(kwargs=dict(self._occurrence_kwargs(occurrence))))
         return call.args, call.kwargs
 
-    def to_row(self, at: datetime) -> Row:
+    def to_row(self, at: datetime) -> ScheduleRow:
         """Return the row that stores this schedule."""
         call = self.call.stored() | {"occurrence": self.occurrence}
-        return Row.new(self.id, self.rule, at)._replace(
+        return ScheduleRow.new(self.id, self.rule, at)._replace(
             job_name=self.task.job_name,
             call=encode_json(call | {"schema": self.task.schema}),
             overlap=self.overlap,
@@ -159,25 +171,25 @@ class Schedule:
         )
 
     @classmethod
-    def from_row(cls, row: Row) -> Schedule:
+    def from_row(cls, row: ScheduleRow) -> Schedule:
         """Return a stored schedule. Outdated arguments raise nothing here; they make the job unroutable."""
-        task, call = storable(row.job_name or ""), call_of(row)
+        task, call = find_schedulable_task(row.job_name or ""), decode_stored_call(row)
         return cls(
             id=row.id,
             task=task.with_checked(schema=call["schema"]),
-            rule=stored_rule(row.in_force),
+            rule=parse_stored_rule(row.effective_rule),
             args=call["args"],
             kwargs=call["kwargs"],
             occurrence=call["occurrence"],
             overlap=row.overlap,
-            catch_up=min(row.catch_up, MOST_OCCURRENCES),
+            catch_up=min(row.catch_up, MAX_OCCURRENCES),
         )
 
 
-def call_of(row: Row) -> dict[str, Any]:
+def decode_stored_call(row: ScheduleRow) -> dict[str, Any]:
     """Return the decoded call of a stored schedule. Raises InvalidSchedule if it was damaged by hand."""
     try:
-        call: dict[str, Any] = read_call(decode_json(row.call or ""))
+        call: dict[str, Any] = unescape_call(decode_json(row.call or ""))
     except (ValueError, RecursionError):
         call = {}
     match call:
@@ -186,24 +198,24 @@ def call_of(row: Row) -> dict[str, Any]:
     raise InvalidSchedule(f"The stored arguments of {row.name!r} are unreadable. Store the schedule again.")
 
 
-def storable_names() -> list[str]:
+def schedulable_job_names() -> list[str]:
     """Return the job names that a stored schedule may run: all registered ones, except built-in jobs."""
     discovery.discover_if_possible()
     tasks = registry.tasks()
     return [task.job_name for task in tasks if not task.module_path.startswith("django_backwave.")]
 
 
-def storable(job_name: str) -> BackWaveTask:
+def find_schedulable_task(job_name: str) -> BackWaveTask:
     """Return the task with this name or alias. The name is never imported."""
     task = registry.resolve(job_name)
     if task is None or task.module_path.startswith("django_backwave."):
-        meant = nearest(job_name[:NAME_LENGTH], storable_names())
+        meant = nearest_name(job_name[:NAME_LENGTH], schedulable_job_names())
         advice = f"Did you mean {meant!r}?" if meant else "Define it with @job in an app's jobs.py."
-        raise InvalidSchedule(f"This code has no job named {shown(job_name)}. {advice}")
+        raise InvalidSchedule(f"This code has no job named {short_repr(job_name)}. {advice}")
     return task
 
 
-def next_times(rule: ScheduleRule, count: int) -> list[datetime]:
+def next_occurrences(rule: ScheduleRule, count: int) -> list[datetime]:
     """Return the next occurrences of a rule, by the database's clock."""
     from django_backwave.store.database import clock  # this module may load before the models
 
@@ -211,29 +223,33 @@ def next_times(rule: ScheduleRule, count: int) -> list[datetime]:
     return rule.upcoming(clock.read(jobs_database()), count)
 
 
-def task_to_schedule(task: AnyTask) -> BackWaveTask:
+def as_schedulable_task(task: AnyTask) -> BackWaveTask:
     """Return a task as a ``BackWaveTask``. Raises InvalidSchedule for anything that is not a task."""
     if not isinstance(task, Task):
-        raise InvalidSchedule(f"A schedule needs a job, got {shown(task)}. Decorate the function with @job.")
-    return adopt(task)
+        raise InvalidSchedule(
+            f"A schedule needs a job, got {short_repr(task)}. Decorate the function with @job."
+        )
+    return as_backwave_task(task)
 
 
 @contextmanager
-def naming(name: object) -> Iterator[None]:
+def name_schedule_in_errors(name: object) -> Iterator[None]:
     """Re-raise an InvalidJob from the block as an InvalidSchedule that names the schedule."""
     try:
         yield
     except InvalidJob as error:
-        raise InvalidSchedule(f"Schedule {shown(name)}: {error}") from None
+        raise InvalidSchedule(f"Schedule {short_repr(name)}: {error}") from None
 
 
-def checked(schedule: Schedule) -> Schedule:
+def validate_schedule(schedule: Schedule) -> Schedule:
     """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook."""
     task, args, kwargs = schedule.task, schedule.args, schedule.kwargs
     if not isinstance(args, list | tuple):
-        raise InvalidSchedule(f"args must be a list or a tuple, got {shown(args)}. For example: args=[7].")
+        raise InvalidSchedule(
+            f"args must be a list or a tuple, got {short_repr(args)}. For example: args=[7]."
+        )
     if not isinstance(kwargs, Mapping):
-        raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {shown(kwargs)}.')
+        raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {short_repr(kwargs)}.')
     if task.run_after is not None or task.after:
         raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after and after.")
     # This doesn't ask the router, because a schedule may be declared before the models are loaded.
@@ -244,34 +260,34 @@ def checked(schedule: Schedule) -> Schedule:
     _check_occurrence(schedule)
     _check_overlap(schedule)
     task.shared_fields()
-    if misfit := registry.binds(task, args, schedule._kwargs(_SAMPLE)):
-        takes = ", ".join(registry.parameters(task)) or "nothing"
+    if misfit := registry.binding_error(task, args, schedule._occurrence_kwargs(_SAMPLE_OCCURRENCE)):
+        takes = ", ".join(registry.parameter_names(task)) or "nothing"
         raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")
-    encode_call(task, args, schedule._kwargs(_SAMPLE))
-    stored = call_in(encode_call(task, args, kwargs).text)
+    encode_call(task, args, schedule._occurrence_kwargs(_SAMPLE_OCCURRENCE))
+    stored = parse_payload(encode_call(task, args, kwargs).text)
     schedule = replace(schedule, args=stored.args, kwargs=stored.kwargs)
     _check_key(schedule)
-    lanes.fields_of(task, *schedule._values(_SAMPLE))
-    keys.sequence_of(task, *schedule._values(_SAMPLE))
+    lanes.lane_fields(task, *schedule._decoded_arguments(_SAMPLE_OCCURRENCE))
+    keys.build_sequence_name(task, *schedule._decoded_arguments(_SAMPLE_OCCURRENCE))
     return schedule
 
 
-def sharded_rows(schedule: Schedule) -> list[Model]:
+def sharded_model_arguments(schedule: Schedule) -> list[Model]:
     """Return the instances among a checked schedule's arguments, in a project with shards."""
-    return rows_in(schedule.task, schedule.call) if conf.shards() else []
+    return instances_in_call(schedule.task, schedule.call) if conf.shards() else []
 
 
 def check_shard(schedule: Schedule, using: str | None) -> None:
     """Raise or warn if a validated schedule's jobs would run in another shard than its model arguments."""
-    if using and (rows := sharded_rows(schedule)):
-        shard_choice.check_rows(schedule.task, rows, using)
+    if using and (rows := sharded_model_arguments(schedule)):
+        shard_choice.check_instance_shards(schedule.task, rows, using)
 
 
 def _check_count(value: object, what: str) -> None:
-    if type(value) is not int or not 1 <= value <= MOST_OCCURRENCES:
+    if type(value) is not int or not 1 <= value <= MAX_OCCURRENCES:
         advice = " To drop late occurrences, give the job using(expires=60)." if what == "catch_up" else ""
         raise InvalidSchedule(
-            f"{what} must be a whole number from 1 to {MOST_OCCURRENCES:,}, got {shown(value)}.{advice}"
+            f"{what} must be a whole number from 1 to {MAX_OCCURRENCES:,}, got {short_repr(value)}.{advice}"
         )
 
 
@@ -282,14 +298,14 @@ def _check_occurrence(schedule: Schedule) -> None:
     if not (isinstance(given, str) and given.isprintable() and re.fullmatch(r"\w+(:.*%.*)?", given)):
         raise InvalidSchedule(
             'occurrence must name a parameter, as in "at", or a parameter and a strftime format, as in '
-            f'"day:%Y-%m-%d"; got {shown(given)}.'
+            f'"day:%Y-%m-%d"; got {short_repr(given)}.'
         )
     parameter, _, pattern = given.partition(":")
     try:
         system.strftime(datetime(2000, 1, 1, tzinfo=UTC), pattern)
     except ValueError:
         raise InvalidSchedule(
-            f"This system's strftime doesn't know the format {shown(pattern)}. Use the codes that Python "
+            f"This system's strftime doesn't know the format {short_repr(pattern)}. Use the codes that Python "
             'documents, as in "day:%Y-%m-%d".'
         ) from None
     if parameter in schedule.kwargs:
@@ -298,7 +314,7 @@ def _check_occurrence(schedule: Schedule) -> None:
 
 def _check_overlap(schedule: Schedule) -> None:
     if not isinstance(schedule.overlap, bool):
-        raise InvalidSchedule(f"overlap must be True or False, got {shown(schedule.overlap)}.")
+        raise InvalidSchedule(f"overlap must be True or False, got {short_repr(schedule.overlap)}.")
     _check_count(schedule.catch_up, "catch_up")
     if schedule.catch_up > 1 and schedule.one_at_a_time:
         raise InvalidSchedule(
@@ -312,17 +328,17 @@ def _check_key(schedule: Schedule) -> None:
     task = schedule.task
     if schedule.one_at_a_time or isinstance(task.key, keys.KeyFunction):
         return
-    samples = (_SAMPLE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
-    first, second = (keys.intent_of(task, *schedule._values(each)) for each in samples)
-    only_once = task.unique_for in LASTING and task.on_conflict is not OnConflict.NEW_GENERATION
+    samples = (_SAMPLE_OCCURRENCE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
+    first, second = (keys.build_intent(task, *schedule._decoded_arguments(each)) for each in samples)
+    only_once = task.unique_for in PERMANENT_WINDOWS and task.on_conflict is not OnConflict.NEW_GENERATION
     if first and first == second and only_once:
         raise InvalidSchedule(
-            f"Every occurrence would have the key {shown(first.key)}, so the job would run only once. Make "
+            f"Every occurrence would have the key {short_repr(first.key)}, so the job would run only once. Make "
             'the occurrence a part of the key, or give the job unique_for="unfinished".'
         )
 
 
-def repeated_key(schedule: Schedule) -> str | None:
+def repeated_key_warning(schedule: Schedule) -> str | None:
     """Return a warning if a later occurrence would get a key that an earlier one's job still holds."""
     task, window = schedule.task, schedule.task.unique_for
     if not (schedule.occurrence and isinstance(task.key, keys.KeyFormat)):
@@ -331,7 +347,7 @@ def repeated_key(schedule: Schedule) -> str | None:
         return None
     seen, last = dict[str, datetime](), None
     for at in _sample_times(schedule.rule):
-        key = task.key(task, *schedule._values(at))
+        key = task.key(task, *schedule._decoded_arguments(at))
         first = seen.setdefault(key, at)
         if (
             key != last
@@ -339,7 +355,7 @@ def repeated_key(schedule: Schedule) -> str | None:
             and (isinstance(window, Window) or window > (at - first).total_seconds())
         ):
             return (
-                f"The key {shown(key)} of the schedule {schedule.name!r} comes again later, and from then on "
+                f"The key {short_repr(key)} of the schedule {schedule.name!r} comes again later, and from then on "
                 f"its occurrences get no jobs: {schedule.occurrence!r} does not tell them apart."
             )
         last = key
@@ -352,7 +368,7 @@ def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
     steps += [timedelta(hours=1)] * 30
     steps += [timedelta(days=1)] * 35
     steps += [timedelta(days=29)] * 14
-    at = _SAMPLE
+    at = _SAMPLE_OCCURRENCE
     for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
         yield (at := rule.after(at + step))
     yield rule.after(_SAME_CALENDAR)
@@ -360,10 +376,10 @@ def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
 
 def check_schedule_name(name: Any) -> str:
     """Return a name that a schedule can have; raise InvalidJob for any other."""
-    text = checked_word(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
-    if text != text.strip() or not text.isprintable() or text.startswith((CODE, STORED)):
+    text = check_short_string(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
+    if text != text.strip() or not text.isprintable() or text.startswith((CODE_PREFIX, STORED_PREFIX)):
         raise InvalidJob(
-            f"The name must have no outer spaces or invisible characters, and not begin with {CODE!r} or "
-            f"{STORED!r}; got {shown(name)}. Remove them."
+            f"The name must have no outer spaces or invisible characters, and not begin with {CODE_PREFIX!r} or "
+            f"{STORED_PREFIX!r}; got {short_repr(name)}. Remove them."
         )
     return text

@@ -13,54 +13,54 @@ from typing import Self
 
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.builds_in_progress import Builds, StillBuilding
-from django_backwave.features.schedules.crontab import stored_rule
+from django_backwave.features.schedules.builds_in_progress import BuildTracker, StillBuilding
+from django_backwave.features.schedules.crontab import parse_stored_rule
 from django_backwave.features.schedules.decide import (
-    CLOCK_ERROR,
-    LAST_RETRY,
+    MAX_CLOCK_JUMP,
+    MAX_RETRY_DELAY,
     NEVER,
-    Declared,
-    Row,
+    DeclaredRule,
+    ScheduleRow,
     ScheduleRule,
-    advance,
+    advance_schedule,
 )
 from django_backwave.features.schedules.definition import Schedule
 from django_backwave.features.schedules.store import deploys as schedule_moves
 from django_backwave.features.schedules.store import enqueue as store
-from django_backwave.features.schedules.store.enqueue import Dealt, Move
+from django_backwave.features.schedules.store.enqueue import OccurrenceResult, ScheduleUpdate
 from django_backwave.models import Worker
-from django_backwave.models.readable import is_unreadable
+from django_backwave.models.readable import is_unreadable_error
 from django_backwave.store.database import clock, errors
 from django_backwave.store.reads import lookups
 
 #: The most schedules in one transaction.
-SLICE = 100
+BATCH_SIZE = 100
 
 #: A transaction takes no further schedule after this many jobs, characters of arguments, or seconds.
-SLICE_JOBS = 1000
-SLICE_TEXT = 2**20
-SLICE_SECONDS = 0.5
+MAX_BATCH_JOBS = 1000
+MAX_BATCH_CHARACTERS = 2**20
+MAX_BATCH_SECONDS = 0.5
 
 #: The wait before the next check of a schedule that another transaction had locked.
-AGAIN = timedelta(seconds=0.5)
+LOCKED_RECHECK_DELAY = timedelta(seconds=0.5)
 
 #: The wait before the next check of a schedule whose rule workers disagree about.
-WHILE_DISPUTED = timedelta(minutes=1)
+DISPUTED_RECHECK_DELAY = timedelta(minutes=1)
 
 #: The wait before the next check of a schedule that other workers still know by a former name.
-WHILE_MOVING = timedelta(seconds=5)
+RENAMED_RECHECK_DELAY = timedelta(seconds=5)
 
 
 @dataclass
-class Look:
+class PollResult:
     """What one poll did. ``next_due_in`` is in seconds, and is None if there are no schedules at all."""
 
-    rest: float | None = 0.0
-    dealt: list[Dealt] = field(default_factory=list)
+    next_due_in: float | None = 0.0
+    occurrences: list[OccurrenceResult] = field(default_factory=list)
     failures: dict[str, BaseException] = field(default_factory=dict)
     rewound: int = 0
     # Schedule id -> the rule that has won over this worker's. Each is reported only once.
-    outvoted: dict[str, str] = field(default_factory=dict)
+    lost_disputes: dict[str, str] = field(default_factory=dict)
 
 
 class Timetable:
@@ -72,9 +72,9 @@ class Timetable:
         *,
         using: str,
         only: Collection[str] | None = None,
-        random: Callable[[], float] = clock.chance,
+        random: Callable[[], float] = clock.random_fraction,
         writing: Callable[[], AbstractContextManager[object]] = nullcontext,
-        builds: Builds | None = None,
+        builds: BuildTracker | None = None,
     ) -> None:
         """Serve the declared schedules and the stored ones of registered jobs, or ``only`` some ids."""
         self._declared = {id: each for id, each in declared.items() if only is None or id in only}
@@ -82,16 +82,20 @@ class Timetable:
         self._at = NEVER  # the database's time at the latest poll
         self._due: dict[str, datetime] = {}  # when each declared schedule must next be checked
         self._seen: dict[str, datetime] = {}  # when each declared schedule was last fully caught up
-        self._put_off: dict[str, datetime] = {}
+        self._postponed_until: dict[str, datetime] = {}
         self._suspects: dict[str, datetime] = {}  # when a schedule's transaction failed; it is retried alone
-        self._outvoted: dict[str, str] = {}  # the rule that has won over each declared schedule's
+        self._lost_disputes: dict[str, str] = {}  # the rule that has won over each declared schedule's
         self._workers: list[Worker] | None = None  # the live workers, if this poll has read them
-        self._builds = builds or Builds()
+        self._builds = builds or BuildTracker()
 
-    def successor(self) -> Self:
+    def copy_for_new_thread(self) -> Self:
         """Return a copy that continues in another thread. The original must not poll again."""
         other = copy(self)
-        other._due, other._seen, other._put_off = dict(self._due), dict(self._seen), dict(self._put_off)
+        other._due, other._seen, other._postponed_until = (
+            dict(self._due),
+            dict(self._seen),
+            dict(self._postponed_until),
+        )
         other._suspects = dict(self._suspects)
         return other
 
@@ -102,94 +106,96 @@ class Timetable:
         workers have run recently.
         """
         self._workers = None
-        untaken = [id for id in schedule_moves.untaken(using=self._using) if id not in self._declared]
-        if not (gone := [id for id in untaken if not self._live(id)]):
+        untaken = [
+            id for id in schedule_moves.overdue_declared_ids(using=self._using) if id not in self._declared
+        ]
+        if not (gone := [id for id in untaken if not self._live_rules(id)]):
             return []
-        if is_new and not schedule_moves.workers_have_run(using=self._using):
+        if is_new and not schedule_moves.workers_ran_recently(using=self._using):
             return []
         with self._writing():
             return schedule_moves.retire(gone, using=self._using)
 
-    def look(self) -> Look:
+    def poll(self) -> PollResult:
         """Process one batch of due schedules. Raises only errors that concern the whole database."""
         ids, names = (list(self._declared), registry.names()) if self._only is None else (self._only, [])
-        served = store.served(ids, names, without=list(self._put_off), using=self._using)
-        found = store.first_due(served)
-        if found is None and not self._declared and not self._put_off:
-            return Look(rest=None)
+        served = store.served_schedules(ids, names, without=list(self._postponed_until), using=self._using)
+        found = store.earliest_due_time(served)
+        if found is None and not self._declared and not self._postponed_until:
+            return PollResult(next_due_in=None)
         first, at = found or (NEVER, clock.read(self._using))
-        if self._at - at > CLOCK_ERROR:
-            return self._start(at)
+        if self._at - at > MAX_CLOCK_JUMP:
+            return self._reset(at)
         self._at = at
-        due = self._due | self._put_off
+        due = self._due | self._postponed_until
         ready = {id for id, when in due.items() if when <= at}
-        self._put_off = {id: when for id, when in self._put_off.items() if id not in ready}
+        self._postponed_until = {id: when for id, when in self._postponed_until.items() if id not in ready}
         if first <= at:
-            ready |= set(store.due_ids(served, at, most=5 * SLICE))
+            ready |= set(store.due_ids(served, at, most=5 * BATCH_SIZE))
         if not ready:
-            return Look(rest=max(0.0, (min([first, *due.values()]) - at).total_seconds()))
-        return self._deal_with(self._slice(ready))
+            return PollResult(next_due_in=max(0.0, (min([first, *due.values()]) - at).total_seconds()))
+        return self._process_batch(self._choose_batch(ready))
 
-    def _start(self, at: datetime) -> Look:
+    def _reset(self, at: datetime) -> PollResult:
         """Reset all cached state: at the first poll, and after the clock has gone far back."""
-        rewound = store.rewind(at, using=self._using)
-        self._at, self._seen, self._put_off = at, {}, {}
-        self._due = dict.fromkeys(self._declared, at - CLOCK_ERROR)
-        return Look(rewound=rewound)
+        rewound = store.reset_after_clock_jump(at, using=self._using)
+        self._at, self._seen, self._postponed_until = at, {}, {}
+        self._due = dict.fromkeys(self._declared, at - MAX_CLOCK_JUMP)
+        return PollResult(rewound=rewound)
 
-    def _slice(self, ready: set[str]) -> list[str]:
+    def _choose_batch(self, ready: set[str]) -> list[str]:
         """Choose a batch at random, so that workers share the work. Declared schedules come first."""
         ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
         sound = [id for id in ids if id not in self._suspects]
-        return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
+        return sound[:BATCH_SIZE] or [min(ids, key=self._suspects.__getitem__)]
 
-    def _deal_with(self, ids: list[str]) -> Look:
-        look, moves = Look(), list[Move]()
+    def _process_batch(self, ids: list[str]) -> PollResult:
+        look, moves = PollResult(), list[ScheduleUpdate]()
         jobs = text = 0
         self._workers = None
-        until = self._builds.monotonic() + SLICE_SECONDS
-        for row in self._read(ids):
-            own = self._own(row, look)
+        until = self._builds.monotonic() + MAX_BATCH_SECONDS
+        for row in self._read_or_insert_rows(ids):
+            own = self._declared_rule(row, look)
             try:
-                move = self._plan(row, own)
+                move = self._plan_update(row, own)
             except StillBuilding:
-                self._put_off[row.id] = self._at + AGAIN
+                self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
                 continue
             except BaseException as error:  # no schedule may stop another, not even by sys.exit()
-                move = self._failure(row, error, look)
+                move = self._plan_failure_update(row, error, look)
             moves.append(move)
             jobs, text = jobs + len(move.jobs), text + len(row.call or "")
-            if jobs >= SLICE_JOBS or text >= SLICE_TEXT or self._builds.monotonic() >= until:
+            if jobs >= MAX_BATCH_JOBS or text >= MAX_BATCH_CHARACTERS or self._builds.monotonic() >= until:
                 break
         try:
             self._commit(moves, look)
         except Exception as error:
-            self._recover(moves, error, look)
+            self._isolate_failure(moves, error, look)
         return look
 
-    def _read(self, ids: list[str]) -> list[Row]:
+    def _read_or_insert_rows(self, ids: list[str]) -> list[ScheduleRow]:
         """Read rows in this order, and insert those of declared schedules that are new or were deleted."""
-        found = {row.id: row for row in store.rows_of(store.by_ids(ids, using=self._using))}
-        ids = [id for id in ids if not self._is_moving(id, found.get(id))]
+        found = {row.id: row for row in store.read_rows(store.by_ids(ids, using=self._using))}
+        ids = [id for id in ids if not self._handle_rename(id, found.get(id))]
         rows = [found[id] for id in ids if id in found]
         if new := (self._declared.keys() & ids) - found.keys():
             with self._writing():
                 store.insert(
-                    [Row.new(id, self._declared[id].rule, self._at) for id in new], using=self._using
+                    [ScheduleRow.new(id, self._declared[id].rule, self._at) for id in new], using=self._using
                 )
-            rows += store.rows_of(store.by_ids(new, using=self._using))
+            rows += store.read_rows(store.by_ids(new, using=self._using))
             unreadable = new - {row.id for row in rows}
-            self._due |= dict.fromkeys(unreadable, self._at + LAST_RETRY)
+            self._due |= dict.fromkeys(unreadable, self._at + MAX_RETRY_DELAY)
         return rows
 
-    def _live(self, schedule_id: str) -> frozenset[str | None]:
+    def _live_rules(self, schedule_id: str) -> frozenset[str | None]:
         """Return the texts of the rules that live workers declare for a schedule."""
         if self._workers is None:
             self._workers = lookups.live_workers(using=self._using)
         declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
         return frozenset(each.rule_of(schedule_id) for each in declaring)
 
-    def _is_moving(self, schedule_id: str, own: Row | None) -> bool:
+    def _handle_rename(self, schedule_id: str, own: ScheduleRow | None) -> bool:
         """Whether a declared schedule last ran under another name. If so, try to take over that name's row.
 
         While live workers still declare the other name, only those workers enqueue. Otherwise each occurrence
@@ -198,57 +204,67 @@ class Timetable:
         if schedule_id not in self._declared:
             return False
         former = [id for id in self._declared[schedule_id].former_ids if id not in self._declared]
-        other = schedule_moves.predecessor(own, former, using=self._using)
+        other = schedule_moves.find_predecessor(own, former, using=self._using)
         if other is None or other.id in self._declared:
             return False
-        if not self._live(other.id):
+        if not self._live_rules(other.id):
             with self._writing():
-                if schedule_moves.hand_over(other, schedule_id, self._at, using=self._using):
+                if schedule_moves.take_over_from_predecessor(other, schedule_id, self._at, using=self._using):
                     return True
-        self._put_off[schedule_id] = self._at + WHILE_MOVING
+        self._postponed_until[schedule_id] = self._at + RENAMED_RECHECK_DELAY
         return True
 
-    def _own(self, row: Row, look: Look) -> Declared | None:
+    def _declared_rule(self, row: ScheduleRow, look: PollResult) -> DeclaredRule | None:
         """Return the rule that this worker's code declares for a row, if any."""
         if row.id not in self._declared:
             return None
-        own = Declared(self._declared[row.id].rule, self._seen.get(row.id))
+        own = DeclaredRule(self._declared[row.id].rule, self._seen.get(row.id))
         if row.disputed_since or own.rule.text != row.rule:
-            own = own._replace(live=self._live(row.id))
-        if own.yields_to(row, self._at) and not row.override and self._outvoted.get(row.id) != row.rule:
-            look.outvoted[row.id] = self._outvoted[row.id] = row.rule
+            own = own._replace(live=self._live_rules(row.id))
+        if (
+            own.has_lost_dispute(row, self._at)
+            and not row.override
+            and self._lost_disputes.get(row.id) != row.rule
+        ):
+            look.lost_disputes[row.id] = self._lost_disputes[row.id] = row.rule
         return own
 
-    def _plan(self, row: Row, own: Declared | None) -> Move:
+    def _plan_update(self, row: ScheduleRow, own: DeclaredRule | None) -> ScheduleUpdate:
         schedule = self._declared[row.id] if own else Schedule.from_row(row)
-        in_force = _in_force(row, schedule)
-        if own and in_force.text != row.in_force:  # the row's rule is unreadable, so no worker follows it
+        in_force = _effective_rule(row, schedule)
+        if (
+            own and in_force.text != row.effective_rule
+        ):  # the row's rule is unreadable, so no worker follows it
             own = own._replace(live=frozenset())
-        owed, after = advance(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
+        owed, after = advance_schedule(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
         if not owed:
-            return Move(row, after, {})
-        follows_row = own is None or row.override or own.yields_to(row, self._at)
-        with self._builds.of(row.id, schedule.task.job_name):
+            return ScheduleUpdate(row, after, {})
+        follows_row = own is None or row.override or own.has_lost_dispute(row, self._at)
+        with self._builds.track(row.id, schedule.task.job_name):
             effective = replace(schedule, rule=in_force) if follows_row else schedule
-            return Move(row, after, effective.jobs_for(owed, self._at))
+            return ScheduleUpdate(row, after, effective.build_jobs(owed, self._at))
 
-    def _failure(self, row: Row, error: BaseException, look: Look) -> Move:
+    def _plan_failure_update(
+        self, row: ScheduleRow, error: BaseException, look: PollResult
+    ) -> ScheduleUpdate:
         look.failures[row.id] = error
-        return Move(row, row.failed(type(error.__cause__ or error).__name__, self._at), {})
+        return ScheduleUpdate(row, row.with_failure(type(error.__cause__ or error).__name__, self._at), {})
 
-    def _commit(self, moves: list[Move], look: Look) -> None:
-        made: dict[str, list[Dealt]] = {move.before.id: [] for move in moves if move.after == move.before}
+    def _commit(self, moves: list[ScheduleUpdate], look: PollResult) -> None:
+        made: dict[str, list[OccurrenceResult]] = {
+            move.before.id: [] for move in moves if move.after == move.before
+        }
         if changes := [move for move in moves if move.before.id not in made]:
             with self._writing():
-                made |= store.apply(changes, using=self._using)
+                made |= store.apply_updates(changes, using=self._using)
         for _, row, _ in moves:
             if row.id in made:
-                look.dealt += made[row.id]
-                self._remember(row, failed=row.id in look.failures)
+                look.occurrences += made[row.id]
+                self._cache_next_due(row, failed=row.id in look.failures)
             if row.id not in made or row.next_at <= self._at:
-                self._put_off[row.id] = self._at + AGAIN
+                self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
 
-    def _remember(self, row: Row, *, failed: bool) -> None:
+    def _cache_next_due(self, row: ScheduleRow, *, failed: bool) -> None:
         if not failed:
             self._suspects.pop(row.id, None)
         if row.id in self._declared and failed:
@@ -256,29 +272,29 @@ class Timetable:
         elif row.id in self._declared:
             self._due[row.id], self._seen[row.id] = self._declared[row.id].rule.after(self._at), self._at
             if row.disputed_since:
-                self._due[row.id] = min(self._due[row.id], self._at + WHILE_DISPUTED)
+                self._due[row.id] = min(self._due[row.id], self._at + DISPUTED_RECHECK_DELAY)
 
-    def _recover(self, moves: list[Move], error: Exception, look: Look) -> None:
+    def _isolate_failure(self, moves: list[ScheduleUpdate], error: Exception, look: PollResult) -> None:
         """Narrow a failed transaction down to the schedule that causes it."""
-        locked = errors.lock_timed_out(error) or errors.lost_deadlock(error)
+        locked = errors.is_lock_timeout(error) or errors.is_deadlock(error)
         # An unreadable row, such as a key's, concerns only one schedule.
-        in_doubt = errors.in_doubt(error) and not is_unreadable(error)
-        if in_doubt or errors.is_read_only(error) or errors.notify_queue_full(error):
+        in_doubt = errors.may_have_been_applied(error) and not is_unreadable_error(error)
+        if in_doubt or errors.is_read_only(error) or errors.is_notify_queue_full(error):
             raise error
         self._suspects |= {move.before.id: self._at for move in moves}
         if len(moves) > 1:
             return
         row = moves[0].before
         if locked:
-            self._put_off[row.id] = self._at + AGAIN
+            self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
         else:
-            self._commit([self._failure(row, error, look)], look)
+            self._commit([self._plan_failure_update(row, error, look)], look)
 
 
-def _in_force(row: Row, schedule: Schedule) -> ScheduleRule:
+def _effective_rule(row: ScheduleRow, schedule: Schedule) -> ScheduleRule:
     """Return the row's rule. If it is unreadable and not an override, return the rule in the code."""
     if row.override:
-        return stored_rule(row.override)
+        return parse_stored_rule(row.override)
     with suppress(InvalidSchedule):
-        return schedule.rule if row.rule == schedule.rule.text else stored_rule(row.rule)
+        return schedule.rule if row.rule == schedule.rule.text else parse_stored_rule(row.rule)
     return schedule.rule

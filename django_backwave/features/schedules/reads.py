@@ -15,30 +15,38 @@ from django.db.models.functions import Lower
 
 from django_backwave import shards
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.ids import made_at
+from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.timestamps import to_utc
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import SOON
+from django_backwave.core.bounds import HEAD_RECHECK_SECONDS
 from django_backwave.core.states import GIVEN_UP, SUCCEEDED, UNFINISHED
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.beat_tasks import tasks_sent_by
-from django_backwave.features.schedules.crontab import stored_rule
-from django_backwave.features.schedules.decide import CODE, LATE, NEVER, STORED, Row, ScheduleRule, key_of
-from django_backwave.features.schedules.store.enqueue import by_ids, rows_of
+from django_backwave.features.schedules.crontab import parse_stored_rule
+from django_backwave.features.schedules.decide import (
+    CODE_PREFIX,
+    LATE_AFTER,
+    NEVER,
+    STORED_PREFIX,
+    ScheduleRow,
+    ScheduleRule,
+    overlap_key,
+)
+from django_backwave.features.schedules.store.enqueue import by_ids, read_rows
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
-from django_backwave.store.reads.pauses import MOST_NAMED
+from django_backwave.store.reads.pauses import MAX_NAMED
 
 #: The most stored schedules of each kind that a status report lists.
-MOST_STORED = 100
+MAX_LISTED_SCHEDULES = 100
 
 #: The most stored schedules that are searched for unknown or blocking jobs.
-MOST_SEARCHED = 10_000
+MAX_SEARCHED_SCHEDULES = 10_000
 
 type ReasonsOfJob = Callable[..., Iterable[Reason]]
 
@@ -72,12 +80,12 @@ class LastJob(NamedTuple):
 class Status:
     """The status of one schedule. ``late_by`` is the seconds for which an occurrence has been waiting."""
 
-    row: Row
+    row: ScheduleRow
     condition: Condition
     served: bool
     late_by: float
     at: datetime
-    other_times: tuple[str, ...] = ()  # in a dispute, the other rules of live workers, each with a host
+    conflicting_rules: tuple[str, ...] = ()  # in a dispute, the other rules of live workers, each with a host
     last_job: LastJob | None = None
     sent_task: LastJob | None = None  # the Celery task that the last job has sent, with CELERY_BEAT
 
@@ -96,7 +104,7 @@ class Status:
             return row.last_at
         with suppress(OverflowError):
             if job or row.job_id.version == 7:  # the id of a pruned job still says when it was made
-                return min(row.last_at, to_utc(job.enqueued_at) if job else made_at(row.job_id))
+                return min(row.last_at, to_utc(job.enqueued_at) if job else timestamp_of_id(row.job_id))
         return row.last_at
 
     @property
@@ -121,7 +129,7 @@ class Status:
     def rule(self) -> ScheduleRule | None:
         """The rule in force, or None if it can't be read."""
         with suppress(InvalidSchedule):
-            return stored_rule(self.row.in_force)
+            return parse_stored_rule(self.row.effective_rule)
         return None
 
     def upcoming(self, count: int) -> list[datetime]:
@@ -131,38 +139,40 @@ class Status:
                 return self.rule.upcoming(max(self.at, self.row.done_until), count)
         return []
 
-    def lateness(self) -> Reason:
+    def late_reason(self) -> Reason:
         """Return the reason that says for how long the schedule has been failing or overdue."""
         if self.condition is Condition.FAILING:
-            return reason("schedule-failing", name=self.row.name, error=self.row.error, seconds=self.late_by)
-        return reason("schedule-late", name=self.row.name, seconds=self.late_by)
+            return build_reason(
+                "schedule-failing", name=self.row.name, error=self.row.error, seconds=self.late_by
+            )
+        return build_reason("schedule-late", name=self.row.name, seconds=self.late_by)
 
-    def blockage(self) -> Reason:
+    def blocked_reason(self) -> Reason:
         """Return the reason that says for how long the schedule has been skipping occurrences."""
-        return reason(
+        return build_reason(
             "schedule-blocked/long", name=self.row.name, job=str(self.row.job_id), seconds=self.blocked_for
         )
 
-    def pause(self) -> Reason:
+    def paused_reason(self) -> Reason:
         """Return the reason that says for how long the schedule has been paused."""
         row = self.row
         wording = "schedule-paused/by" if row.paused_by else "schedule-paused"
         seconds = seconds_between(row.paused_at or self.at, self.at)
-        return reason(wording, name=row.name, actor=row.paused_by or None, seconds=seconds)
+        return build_reason(wording, name=row.name, actor=row.paused_by or None, seconds=seconds)
 
-    def dispute(self) -> Reason:
+    def disputed_reason(self) -> Reason:
         """Return the reason that says that workers declare different rules."""
-        return reason(
-            "schedule-disputed", name=self.row.name, rule=self.row.rule, others=list(self.other_times)
+        return build_reason(
+            "schedule-disputed", name=self.row.name, rule=self.row.rule, others=list(self.conflicting_rules)
         )
 
-    def unserved(self) -> Reason:
+    def unserved_reason(self) -> Reason:
         """Return the reason that says that no live worker can enqueue the schedule's job."""
         wording = "schedule-unserved/stored" if self.row.is_stored else "schedule-unserved"
-        return reason(wording, name=self.row.name, job_name=self.row.job_name)
+        return build_reason(wording, name=self.row.name, job_name=self.row.job_name)
 
 
-class Survey:
+class StatusReader:
     """Reads the schedules' statuses at one moment. ``declared`` has this process's rules, by id."""
 
     def __init__(
@@ -173,7 +183,7 @@ class Survey:
 
     def find(self, ids: list[str]) -> list[Status]:
         """Return the status of each of these ids that has a row or is declared."""
-        return self._statuses(rows_of(by_ids(ids, using=self._using)), ids)
+        return self._build_statuses(read_rows(by_ids(ids, using=self._using)), ids)
 
     def page(self, *, after: str, search: str, size: int) -> list[Status]:
         """Return schedules in the order of their ids."""
@@ -181,24 +191,24 @@ class Survey:
         text = search.lower()
         rows = rows.filter(Q(pk__contains=search) | Q(name__contains=text) | Q(job__contains=text))
         ids = [id for id in self._declared if id > after and text in id.lower()]
-        return self._statuses(rows_of(rows.filter(pk__gt=after)[:size]), ids)[:size]
+        return self._build_statuses(read_rows(rows.filter(pk__gt=after)[:size]), ids)[:size]
 
     def most_urgent(self) -> list[Status]:
         """Return all declared schedules, the stored ones that are due first, and those with problems."""
-        stored = self._rows.filter(job_name__isnull=False).order_by(by_instant("next_at"))
-        rows = rows_of(stored[:MOST_STORED])
-        for part in self._in_trouble(stored) if len(rows) == MOST_STORED else ():
-            rows += rows_of(part[:MOST_STORED])
-        rows += rows_of(self._rows.filter(pk__gte=CODE, pk__lt=STORED))
-        return self._statuses(list({row.id: row for row in rows}.values()), list(self._declared))
+        stored = self._rows.filter(job_name__isnull=False).order_by(timestamp_order("next_at"))
+        rows = read_rows(stored[:MAX_LISTED_SCHEDULES])
+        for part in self._problem_queries(stored) if len(rows) == MAX_LISTED_SCHEDULES else ():
+            rows += read_rows(part[:MAX_LISTED_SCHEDULES])
+        rows += read_rows(self._rows.filter(pk__gte=CODE_PREFIX, pk__lt=STORED_PREFIX))
+        return self._build_statuses(list({row.id: row for row in rows}.values()), list(self._declared))
 
-    def _in_trouble(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
+    def _problem_queries(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
         """Yield queries for failing and paused schedules, and for those with an unknown or blocking job."""
-        yield stored.filter(failed_at__isnull=False).order_by(by_instant("failed_at"))
+        yield stored.filter(failed_at__isnull=False).order_by(timestamp_order("failed_at"))
         yield stored.filter(next_at__gte=NEVER).order_by("paused_at")
-        ends = stored.values_list("next_at", flat=True)[MOST_SEARCHED : MOST_SEARCHED + 1]
+        ends = stored.values_list("next_at", flat=True)[MAX_SEARCHED_SCHEDULES : MAX_SEARCHED_SCHEDULES + 1]
         first = stored.filter(next_at__lte=next(iter(ends), NEVER), paused_at=None)
-        if names := self._served[1]:
+        if names := self._served_ids_and_names[1]:
             yield first.exclude(job_name__in=names)
         blocking = Q(state__in=UNFINISHED, enqueued_at__lt=OuterRef("last_at"))
         jobs = Job.objects.filter(blocking, pk=OuterRef("job_id")).values("state")
@@ -208,54 +218,56 @@ class Survey:
         """Yield why a schedule makes no job now. ``of_job`` explains a job that blocks the schedule."""
         row = status.row
         if row.paused_at:
-            yield status.pause()
-        if not self._workers and status.condition is not Condition.RETIRED:
-            yield reason("no-worker")
+            yield status.paused_reason()
+        if not self._live_workers and status.condition is not Condition.RETIRED:
+            yield build_reason("no-worker")
         elif not status.served:
-            yield status.unserved()
-        if status.condition is Condition.FAILING or status.late_by >= SOON:
-            yield status.lateness()
-        if status.other_times:
-            yield status.dispute()
-        yield from self._last_job(status, of_job)
+            yield status.unserved_reason()
+        if status.condition is Condition.FAILING or status.late_by >= HEAD_RECHECK_SECONDS:
+            yield status.late_reason()
+        if status.conflicting_rules:
+            yield status.disputed_reason()
+        yield from self._last_job_reasons(status, of_job)
         for occurrence in status.upcoming(1):
-            yield reason("schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence))
+            yield build_reason(
+                "schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence)
+            )
 
-    def _last_job(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
+    def _last_job_reasons(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
         row, working = status.row, status.working_job
         jobs = Job.objects.using(self._using).filter(
             pk__in=[working.pk] if working else [], state__in=STATE_LABELS
         )
         for job in jobs.defer("cause", *JSON_COLUMNS).readable():
-            if status.blocked_for > LATE.total_seconds():
-                yield status.blockage()
+            if status.blocked_for > LATE_AFTER.total_seconds():
+                yield status.blocked_reason()
             elif (
                 job.pk == row.job_id
-                and job.key not in (None, key_of(row.id))
+                and job.key not in (None, overlap_key(row.id))
                 and row.last_at
                 and to_utc(job.enqueued_at) < row.last_at
             ):
-                yield reason("schedule-blocked/key", job=str(job.pk))
-            elif job.key == key_of(row.id) and job.state in UNFINISHED:
-                yield reason("schedule-blocked", job=str(job.pk))
+                yield build_reason("schedule-blocked/key", job=str(job.pk))
+            elif job.key == overlap_key(row.id) and job.state in UNFINISHED:
+                yield build_reason("schedule-blocked", job=str(job.pk))
             elif job.state in GIVEN_UP:
-                yield reason("schedule-given-up", job=str(job.pk))
+                yield build_reason("schedule-given-up", job=str(job.pk))
             else:
                 continue
             yield from of_job(job, self.at, using=self._using)
 
     @cached_property
-    def _workers(self) -> list[Worker]:
+    def _live_workers(self) -> list[Worker]:
         return lookups.live_workers(using=self._using, now=self.at)
 
     @cached_property
-    def _served(self) -> tuple[set[str], set[str]]:
+    def _served_ids_and_names(self) -> tuple[set[str], set[str]]:
         """The schedule ids and job names known to the live workers that run a scheduler."""
-        keepers = [each for each in self._workers if each.schedules is not None]
+        keepers = [each for each in self._live_workers if each.schedules is not None]
         ids = {id for each in keepers for id in each.schedules}
         return ids, {name for each in keepers for name in each.names}
 
-    def _statuses(self, rows: list[Row], ids: list[str]) -> list[Status]:
+    def _build_statuses(self, rows: list[ScheduleRow], ids: list[str]) -> list[Status]:
         """Return the status of each row, and of each declared schedule in ``ids`` that has no row yet."""
         jobs = (
             Job.objects.using(self._using).only(*LastJob._fields[1:]).readable().values_list(*LastJob._fields)
@@ -266,19 +278,21 @@ class Survey:
         last = {job[0]: LastJob(*job) for batch in batches for job in jobs.filter(pk__in=batch)}
         sent: dict[UUID | None, LastJob | None] = {sender: last.get(task) for sender, task in tasks.items()}
         found = {
-            row.id: self._status(row, last.get(row.job_id), seen=True, sent_task=sent.get(row.job_id))
+            row.id: self._build_status(row, last.get(row.job_id), seen=True, sent_task=sent.get(row.job_id))
             for row in rows
         }
         # Declared schedules only ever get rows in the jobs' database or in a shard.
-        if self._using == jobs_database() or shards.known(self._using):
+        if self._using == jobs_database() or shards.alias_if_sharded(self._using):
             for id in (self._declared.keys() & ids) - found.keys():
-                found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)
+                found[id] = self._build_status(
+                    ScheduleRow.new(id, self._declared[id], self.at), None, seen=False
+                )
         return [found[id] for id in sorted(found)]
 
-    def _status(
-        self, row: Row, job: LastJob | None, *, seen: bool, sent_task: LastJob | None = None
+    def _build_status(
+        self, row: ScheduleRow, job: LastJob | None, *, seen: bool, sent_task: LastJob | None = None
     ) -> Status:
-        ids, names = self._served
+        ids, names = self._served_ids_and_names
         served = row.job_name in names if row.is_stored else row.id in ids
         retired = not (row.is_stored or served or row.id in self._declared)
         due_at = self.at if retired or row.paused_at else min(row.failed_at or row.next_at, self.at)
@@ -288,7 +302,7 @@ class Survey:
             served=served,
             late_by=seconds_between(due_at, self.at),
             at=self.at,
-            other_times=self._other_times(row),
+            conflicting_rules=self._conflicting_rules(row),
             last_job=job,
             sent_task=sent_task,
         )
@@ -298,14 +312,14 @@ class Survey:
             Condition.PAUSED: row.paused_at,
             Condition.FAILING: row.failed_at,
             Condition.UNKNOWN_JOB: row.is_stored and names and not served,
-            Condition.LATE: self.at - due_at >= LATE,
-            Condition.BLOCKED: status.blocked_for > LATE.total_seconds(),
-            Condition.DISPUTED: status.other_times,
+            Condition.LATE: self.at - due_at >= LATE_AFTER,
+            Condition.BLOCKED: status.blocked_for > LATE_AFTER.total_seconds(),
+            Condition.DISPUTED: status.conflicting_rules,
             Condition.GIVEN_UP: status.working_job and status.working_job.state in GIVEN_UP,
         }
         return replace(status, condition=next((each for each in applies if applies[each]), Condition.ON_TIME))
 
-    def _other_times(self, row: Row) -> tuple[str, ...]:
-        workers = self._workers if row.is_disputed(self.at) and not row.override else []
+    def _conflicting_rules(self, row: ScheduleRow) -> tuple[str, ...]:
+        workers = self._live_workers if row.is_disputed(self.at) and not row.override else []
         hosts = {rule: each.host for each in workers if (rule := each.rule_of(row.id)) and rule != row.rule}
-        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[:MOST_NAMED])
+        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[:MAX_NAMED])

@@ -29,14 +29,14 @@ from django_backwave.exceptions import (
 )
 from django_backwave.features.steps import values
 from django_backwave.features.steps.marks import StepMarks
-from django_backwave.store.database.errors import is_outage, one_line
+from django_backwave.store.database.errors import is_outage, one_line_message
 from django_backwave.store.settle.atomic import LeaseGone
 from django_backwave.worker.database import outages
-from django_backwave.worker.running.errors import storable
+from django_backwave.worker.running.errors import to_storable_text
 from django_backwave.worker.running.state import AttemptState
 
 
-class Ending(NamedTuple):
+class AttemptEnding(NamedTuple):
     """How a step has ended the attempt.
 
     Hooks see the ``error``. Without an ``outcome``, the error also decides the attempt's outcome.
@@ -46,15 +46,15 @@ class Ending(NamedTuple):
     outcome: Outcome | None = None
 
 
-class Course:
+class SharedStepState:
     """One attempt's progress through its steps."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
         self.attempt, self.task = attempt, task
         self.marks = StepMarks(attempt)
-        self.inside: str | None = None  # the name of the step that is running
-        self.coroutine: asyncio.Task[Any] | None = None  # set if the handler is async
-        self.ending: Ending | None = None
+        self.current_step: str | None = None  # the name of the step that is running
+        self.handler_task: asyncio.Task[Any] | None = None  # set if the handler is async
+        self.ending: AttemptEnding | None = None
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -63,36 +63,38 @@ class Course:
             yield
         except LeaseGone:
             self.attempt.switch.request_stop(StopReason.LEASE_LOST)
-            self.end(Stopped(StopReason.LEASE_LOST))
+            self.end_attempt(Stopped(StopReason.LEASE_LOST))
         except (DatabaseError, InterfaceError) as error:
             if not is_outage(error):
                 raise
-            outages.met_by_handler(error, self.attempt.using)
-            again = Retry(1, f"the step {self.inside!r} could not be recorded: {one_line(error)}")
+            outages.record_handler_error(error, self.attempt.using)
+            again = Retry(
+                1, f"the step {self.current_step!r} could not be recorded: {one_line_message(error)}"
+            )
             again.__cause__ = error
-            self.end(again)
+            self.end_attempt(again)
 
-    def refuse(self, text: str) -> NoReturn:
+    def reject_misuse(self, text: str) -> NoReturn:
         """Dead-letter the job because it has misused a step."""
-        self.end(InvalidStep(text))
+        self.end_attempt(InvalidStep(text))
 
-    def hold_back(self, why: str) -> NoReturn:
+    def end_as_unroutable(self, why: str) -> NoReturn:
         """Leave the job to another version of the code. ``why`` completes "it has recorded the step ..."."""
-        self.end(Snooze(1), Unroutable(storable(HELD_BACK_CAUSE + why)))
+        self.end_attempt(Snooze(1), Unroutable(to_storable_text(HELD_BACK_CAUSE + why)))
 
-    def end(self, error: BaseException, outcome: Outcome | None = None) -> NoReturn:
+    def end_attempt(self, error: BaseException, outcome: Outcome | None = None) -> NoReturn:
         """Leave the handler by raising Suspended. If this is called again, the first ending counts."""
         if self.ending is None:
-            self.ending = Ending(error, outcome)
+            self.ending = AttemptEnding(error, outcome)
         raise Suspended from None
 
 
 def with_result(step: StepRecord, text: str) -> StepRecord:
     """Return a step marked as done, with an encoded result."""
-    return (step.noting(typed=True) if values.is_typed(text) else step)._replace(done=True, result=text)
+    return (step.with_detail(typed=True) if values.is_typed(text) else step)._replace(done=True, result=text)
 
 
-def note(error: BaseException, text: str) -> None:
+def add_error_note(error: BaseException, text: str) -> None:
     """Add a line to the traceback of an error."""
     with suppress(AttributeError, TypeError):  # the exception may be a frozen dataclass
         error.add_note(text)

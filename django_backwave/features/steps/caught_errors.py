@@ -1,23 +1,23 @@
 """Reconstructs a step's last error, and reports caught errors to the log, the trace and error trackers."""
 
-from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
+from django_backwave.base.internal_signals import GivenUpJob, job_given_up, reporting_attempt
 from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import path_of_class
 from django_backwave.core.states import FAILURES
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import AttemptAbandoned, BackWaveError, GiveUp, ProcessDied, TimedOut
 from django_backwave.logs import get_logger
-from django_backwave.worker.running.frame_locals import forget_variables
+from django_backwave.worker.running.frame_locals import clear_package_frames
 from django_backwave.worker.running.state import AttemptState
 
 logger = get_logger("worker")
 
-_LINE = "action=step_failed job=%s name=%s step=%s: the handler has caught StepFailed"
+_LOG_FORMAT = "action=step_failed job=%s name=%s step=%s: the handler has caught StepFailed"
 
 
 def last_failure(attempt: AttemptState) -> Exception:
     """Rebuild the error of a step's last try, which ended its attempt before it could be recorded."""
-    last = next((each for each in reversed(attempt.earlier()) if each.outcome in FAILURES), None)
+    last = next((each for each in reversed(attempt.earlier_attempts()) if each.outcome in FAILURES), None)
     if last is None or not last.error_class:
         return AttemptAbandoned("its worker died or froze, and the lease ran out")
     for kind in (TimedOut, ProcessDied, AttemptAbandoned):
@@ -32,13 +32,15 @@ def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseExcepti
     A ``GiveUp`` is raised on purpose, and gets only a warning.
     """
     if isinstance(error, GiveUp):
-        logger.warning(_LINE, job.job_id, job.name, step, exc_info=error)
+        logger.warning(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)
         return
     notes.caught = error
     reporting_attempt.set(True)
-    forget_variables(error)
-    failed = GivenUp(
+    clear_package_frames(error)
+    failed = GivenUpJob(
         id=str(job.job_id), name=job.name, outcome="step_failed", cause=step, error=error, scopes=notes.scopes
     )
-    given_up.send_robust(None, job=failed)  # before the log line, because Sentry takes an exception only once
-    logger.error(_LINE, job.job_id, job.name, step, exc_info=error)
+    job_given_up.send_robust(
+        None, job=failed
+    )  # before the log line, because Sentry takes an exception only once
+    logger.error(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)

@@ -3,10 +3,10 @@
 from collections.abc import Collection, Mapping
 from itertools import zip_longest
 
-from django_backwave.core.steps import StepRecord, word_of
+from django_backwave.core.steps import StepRecord, base_name_of
 
 
-def left_behind(name: str, known: Mapping[str, StepRecord], reached: Collection[str]) -> str | None:
+def find_branch_conflict(name: str, known: Mapping[str, StepRecord], reached: Collection[str]) -> str | None:
     """Return why a step must not run, if the handler has bypassed a failure that an earlier attempt met.
 
     ``known`` has the steps in the order in which they began. The text completes the sentence "it has recorded
@@ -23,9 +23,15 @@ def left_behind(name: str, known: Mapping[str, StepRecord], reached: Collection[
             )
         # A loop may skip an item that has failed. And if the handler has reached the step that followed the
         # failure, a deploy has removed the failed step, and the job is still on the same branch.
-        if step.error is None or word_of(step.name) != step.name or (following and following.name in reached):
+        if (
+            step.error is None
+            or base_name_of(step.name) != step.name
+            or (following and following.name in reached)
+        ):
             continue
-        if word_of(name) in step.detail.get("words", [word_of(name)]):  # a newly added step runs for all jobs
+        if base_name_of(name) in step.detail.get(
+            "words", [base_name_of(name)]
+        ):  # a newly added step runs for all jobs
             return (
                 f"{step.name!r} as failed, and now comes to {name!r} without passing that failure, so both "
                 "branches would run. Put the steps back into their old order"

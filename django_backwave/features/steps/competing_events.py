@@ -9,15 +9,15 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.steps import without_suffix
 
 
-def of(task: BackWaveTask | None, name: str, others: set[str]) -> set[str]:
+def find_competing(task: BackWaveTask | None, name: str, others: set[str]) -> set[str]:
     """Return the events in ``others`` that may share a wait with ``name``; all of them if that is unknown."""
-    waits = _waits_in(inspect.unwrap(task.func).__module__) if task and others else []
+    waits = _parse_waits_in_module(inspect.unwrap(task.func).__module__) if task and others else []
     own_waits = [wait for wait in waits if wait and name in wait]
     return others & set[str]().union(*own_waits) if own_waits and None not in waits else others
 
 
 @cache
-def _waits_in(module: str) -> list[set[str] | None]:
+def _parse_waits_in_module(module: str) -> list[set[str] | None]:
     """Return the events of each wait in a module's source; None for a ``receive_any`` that computes them."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))

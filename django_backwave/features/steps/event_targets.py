@@ -7,7 +7,7 @@ from uuid import UUID
 from django_backwave.client import keys, registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_key
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.core.keys import WriteAliases
 from django_backwave.core.states import UNFINISHED
 from django_backwave.exceptions import InvalidJob
@@ -17,7 +17,7 @@ from django_backwave.store.enqueue.unique import key_owners
 from django_backwave.store.reads import generations, outbox
 
 
-class Keyed(NamedTuple):
+class TargetKey(NamedTuple):
     """A job's key, and what identifies the model instances that the key is made of."""
 
     key: str
@@ -25,29 +25,37 @@ class Keyed(NamedTuple):
     write_aliases: WriteAliases = ()
 
 
-def key_of_call(task: BackWaveTask, call: Any) -> Keyed:
+def key_of_call(task: BackWaveTask, call: Any) -> TargetKey:
     """Return the key of a call. Only the arguments in the key need to be given. Raises InvalidJob."""
     if not isinstance(call, Mapping):
-        raise InvalidJob(f'for_call takes arguments by name, as in {{"order": order}}, got {shown(call)}.')
+        raise InvalidJob(
+            f'for_call takes arguments by name, as in {{"order": order}}, got {short_repr(call)}.'
+        )
     if task.key is None:
         raise InvalidJob(f"{task.module_path} has no key, by which for_call could find a job. Pass its id.")
     if not isinstance(task.key, keys.KeyFormat):
-        return Keyed(check_key(task.key(task, (), call), f"The key of {task.module_path}"))
-    whole = task.key.completed(task, call)
-    return Keyed(task.key(task, *whole), task.key.owner(task, *whole), task.key.write_aliases(task, *whole))
+        return TargetKey(check_key(task.key(task, (), call), f"The key of {task.module_path}"))
+    whole = task.key.fill_missing_arguments(task, call)
+    return TargetKey(
+        task.key(task, *whole), task.key.owner(task, *whole), task.key.write_aliases(task, *whole)
+    )
 
 
-def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
+def find_job_by_key(task: Any, keyed: TargetKey, using: str) -> Job | None:
     """Return the key's unfinished job, or else its newest, from any queue. The task's own queue is preferred.
 
     The unfinished job need not be the newest, because an older generation may have been requeued.
     """
     found: list[Job] = []
     for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.write_aliases):
-        for queue in generations.queues_of(key, using=using) | {task.queue_name}:
-            job = generations.unfinished(queue, key, using=using)
-            job = job or next(iter(generations.listed(queue, key, limit=1, using=using)), None)
-            if job and job.name in registry.names_of(task.job_name) and not _is_anothers(job, keyed, using):
+        for queue in generations.queues_with_key(key, using=using) | {task.queue_name}:
+            job = generations.newest_unfinished(queue, key, using=using)
+            job = job or next(iter(generations.list_generations(queue, key, limit=1, using=using)), None)
+            if (
+                job
+                and job.name in registry.names_of(task.job_name)
+                and not _belongs_to_other_owner(job, keyed, using)
+            ):
                 found.append(job)
     return max(
         found,
@@ -56,19 +64,19 @@ def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
     )
 
 
-def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
+def _belongs_to_other_owner(job: Job, keyed: TargetKey, using: str) -> bool:
     """Whether an enqueue for the same model instances would resolve to a different key than the job's."""
-    if not (row := keyed.owner and generations.row(job.queue, keyed.key, using=using)):
+    if not (row := keyed.owner and generations.key_row(job.queue, keyed.key, using=using)):
         return False
     claim = job.queue, keyed.key, keyed.owner, row.owner
-    [key] = key_owners.keys_for([claim], clock.read(using), using)
-    if keyed.write_aliases and (row := generations.row(job.queue, key, using=using)):
-        key = key_owners.routed_key(row, keyed.owner, keyed.write_aliases)
+    [key] = key_owners.resolve_keys([claim], clock.read(using), using)
+    if keyed.write_aliases and (row := generations.key_row(job.queue, key, using=using)):
+        key = key_owners.resolve_routed_key(row, keyed.owner, keyed.write_aliases)
     return bool(key != job.key)
 
 
-def by_id(job_id: UUID, using: str) -> Job | None:
+def find_job_by_id(job_id: UUID, using: str) -> Job | None:
     """Return the job with this id, or the job that resulted from an outbox enqueue with this id."""
-    found = generations.states_of([job_id], using=using)
-    found = found or generations.states_of([outbox.led_to(job_id, using=using)], using=using)
+    found = generations.jobs_by_id([job_id], using=using)
+    found = found or generations.jobs_by_id([outbox.resulting_job_id(job_id, using=using)], using=using)
     return next(iter(found.values()), None)

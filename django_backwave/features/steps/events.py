@@ -15,16 +15,16 @@ from django_backwave import conf
 from django_backwave.client import discovery, placement, registry, shard_choice
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_key, check_step_word
-from django_backwave.client.options import AnyJob, database_alias
-from django_backwave.client.payload import encode_event, shown
+from django_backwave.client.options import AnyJob, check_database_alias
+from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.steps import MOST_EVENTS
+from django_backwave.core.steps import MAX_PENDING_EVENTS
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob
-from django_backwave.logs import get_logger, quoted
-from django_backwave.store.database.transactions import will_write
+from django_backwave.logs import get_logger, quote_if_needed
+from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 if TYPE_CHECKING:
-    from django_backwave.features.steps.event_targets import Keyed
+    from django_backwave.features.steps.event_targets import TargetKey
     from django_backwave.models import Job
 
 logger = get_logger("jobs")
@@ -69,32 +69,41 @@ def send_event(
     # This module may load before the models.
     from django_backwave.features.steps import competing_events, event_targets
     from django_backwave.features.steps.store import events
-    from django_backwave.store.database.locking import writing
+    from django_backwave.store.database.locking import write_transaction
 
     try:
         name = check_step_word(name, "The name in send_event()")
-        using, keyed = database_alias(using, "using of send_event()"), _keyed(job, name, key, for_call)
+        using, keyed = (
+            check_database_alias(using, "using of send_event()"),
+            _resolve_target_key(job, name, key, for_call),
+        )
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    using = using or (_database_of(job) if keyed is None else _database_of_key(job, for_call))
+    using = using or (_database_of_job(job) if keyed is None else _database_of_key(job, for_call))
     _refuse_foreign_transaction(using)
-    will_write(using)
-    row = event_targets.by_key(job, keyed, using) if keyed else event_targets.by_id(_id_of(job), using)
-    task = job if isinstance(job, BackWaveTask) else _task_of(row, name)
-    text = _encoded(task, name, value)
+    take_sqlite_write_lock(using)
+    row = (
+        event_targets.find_job_by_key(job, keyed, using)
+        if keyed
+        else event_targets.find_job_by_id(_parse_job_id(job), using)
+    )
+    task = job if isinstance(job, BackWaveTask) else _find_receiving_task(row, name)
+    text = _encode_event_value(task, name, value)
     if row is None:
-        target = quoted(keyed.key if keyed else str(getattr(job, "id", job)))
-        logger.warning("action=event_not_sent event=%s to=%s: there is no such job", quoted(name), target)
+        target = quote_if_needed(keyed.key if keyed else str(getattr(job, "id", job)))
+        logger.warning(
+            "action=event_not_sent event=%s to=%s: there is no such job", quote_if_needed(name), target
+        )
         return False
-    if events.of(row.pk, using).count() >= MOST_EVENTS:
+    if events.pending_events(row.pk, using).count() >= MAX_PENDING_EVENTS:
         raise InvalidEvent(
-            f"The job {row.pk} has {MOST_EVENTS:,} events that it has not received, and can't keep more. "
+            f"The job {row.pk} has {MAX_PENDING_EVENTS:,} events that it has not received, and can't keep more. "
             "Store such data in a table of your own, and send one event for it."
         )
-    with writing(using) if unless_late else nullcontext():
+    with write_transaction(using) if unless_late else nullcontext():
         if unless_late and (
             row.state not in UNFINISHED
-            or events.is_late(row.pk, name, partial(competing_events.of, task, name), using=using)
+            or events.is_late(row.pk, name, partial(competing_events.find_competing, task, name), using=using)
         ):
             return False
         events.send(row.pk, name, text, using=using)
@@ -116,7 +125,7 @@ async def asend_event(
     return await send(job, name, value, key=key, for_call=for_call, unless_late=unless_late, using=using)
 
 
-def _keyed(task: object, name: str, key: Any, for_call: Any) -> Keyed | None:
+def _resolve_target_key(task: object, name: str, key: Any, for_call: Any) -> TargetKey | None:
     from django_backwave.features.steps import event_targets
 
     if key is None and for_call is None:
@@ -125,11 +134,13 @@ def _keyed(task: object, name: str, key: Any, for_call: Any) -> Keyed | None:
         raise InvalidEvent("send_event() takes either key or for_call. Leave one out.")
     if not isinstance(task, BackWaveTask):
         how = "for_call" if key is None else "key"
-        raise InvalidEvent(f"With {how}=, send_event() takes the function that has @job, got {shown(task)}.")
+        raise InvalidEvent(
+            f"With {how}=, send_event() takes the function that has @job, got {short_repr(task)}."
+        )
     _check_declared(task, name)
     if key is None:
         return event_targets.key_of_call(task, for_call)
-    return event_targets.Keyed(check_key(key, "key of send_event()"))
+    return event_targets.TargetKey(check_key(key, "key of send_event()"))
 
 
 def _refuse_foreign_transaction(using: str) -> None:
@@ -145,43 +156,46 @@ def _refuse_foreign_transaction(using: str) -> None:
         ) from None
 
 
-def _encoded(task: BackWaveTask | None, name: str, value: Any) -> str:
+def _encode_event_value(task: BackWaveTask | None, name: str, value: Any) -> str:
     """Return an event's value as it is stored. Without the job's definition, it can only be JSON."""
     from django_backwave.features.steps import values
 
     if task is None:
         return encode_event(value)
     try:
-        return values.encode(task, value, conf.size("MAX_OUTPUT"))
+        return values.encode(task, value, conf.size_in_bytes("MAX_OUTPUT"))
     except Exception as error:  # a lazy value runs code that may raise anything
         remedy = "Send what a job takes as an argument, within BACKWAVE['MAX_OUTPUT']."
         raise InvalidEvent(f"{error} in the event's value. {remedy}") from error
 
 
-def _database_of(job: object) -> str:
-    return placement.of_job(_id_of(job), getattr(job, "database", None)) or placement.for_write()
+def _database_of_job(job: object) -> str:
+    return (
+        placement.find_job_database(_parse_job_id(job), getattr(job, "database", None))
+        or placement.database_for_write()
+    )
 
 
 def _database_of_key(task: object, for_call: Mapping[str, Any] | None) -> str:
     if isinstance(task, BackWaveTask) and task.database is not None:
-        return placement.for_enqueue(task)
+        return placement.database_for_enqueue(task)
     rows = [each for each in (for_call or {}).values() if isinstance(each, Model)]
     # As in an enqueue, the shard of a model instance takes precedence over the caller's shard.
-    home = shard_choice.shard_of(rows) if conf.shards() and not conf.chosen.get() else None
-    return home or placement.for_name("send_event() with a key")
+    home = shard_choice.shard_of_instances(rows) if conf.shards() and not conf.block_database.get() else None
+    return home or placement.database_for_name("send_event() with a key")
 
 
-def _id_of(job: object) -> UUID:
+def _parse_job_id(job: object) -> UUID:
     try:
         return UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
         raise InvalidEvent(
-            f"send_event() takes a job's result, handle or id, got {shown(job)}. To find a job by its key, "
+            f"send_event() takes a job's result, handle or id, got {short_repr(job)}. To find a job by its key, "
             'write send_event(fulfil, "approved", for_call={"order_id": 7}).'
         ) from None
 
 
-def _task_of(row: Job | None, name: str) -> BackWaveTask | None:
+def _find_receiving_task(row: Job | None, name: str) -> BackWaveTask | None:
     if row is None:
         return None
     discovery.discover_if_possible()

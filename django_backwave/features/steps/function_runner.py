@@ -19,10 +19,10 @@ from django_backwave.core.outcome import (
     Failed,
     Outcome,
     Released,
-    cause_of,
+    cause_from_error,
 )
 from django_backwave.core.protocol import StopReason
-from django_backwave.core.steps import MOST_BYTES, StepRecord, causes_of, word_of
+from django_backwave.core.steps import MAX_RESULT_BYTES, StepRecord, base_name_of, error_class_names
 from django_backwave.exceptions import (
     InvalidOutput,
     InvalidStep,
@@ -33,15 +33,20 @@ from django_backwave.exceptions import (
     Suspended,
 )
 from django_backwave.features.steps import values
-from django_backwave.features.steps.attempt_state import Course, Ending, note, with_result
+from django_backwave.features.steps.attempt_state import (
+    AttemptEnding,
+    SharedStepState,
+    add_error_note,
+    with_result,
+)
 from django_backwave.features.steps.caught_errors import last_failure, report_caught_step
-from django_backwave.store.database.errors import is_outage, reads_old_snapshot
+from django_backwave.store.database.errors import is_outage, is_stale_snapshot
 from django_backwave.store.settle.atomic import DatabaseBusy, LeaseGone
 from django_backwave.worker.running import outcomes, system_exit
-from django_backwave.worker.running.errors import alone, describe
-from django_backwave.worker.running.write_guard import Run, is_write
+from django_backwave.worker.running.errors import describe_error, unwrap_group
+from django_backwave.worker.running.write_guard import Execute, is_write
 
-_NO_LOOP = re.compile("no (current|running) event loop")
+_NO_EVENT_LOOP_ERROR = re.compile("no (current|running) event loop")
 
 
 class Failure(NamedTuple):
@@ -52,68 +57,74 @@ class Failure(NamedTuple):
     failures: int
 
 
-class Functions:
+class FunctionRunner:
     """Runs the function steps of one attempt, which are those of ``context.step()``."""
 
-    def __init__(self, state: Course) -> None:
-        self._course = state
+    def __init__(self, state: SharedStepState) -> None:
+        self._state = state
         self._attempt = state.attempt
         self._task = state.task
         self._marks = state.marks
         self._unreported: dict[str, BaseException] = {}
-        self._around: set[str] = set()  # the aliases that had a transaction when the step began
+        self._outer_transactions: set[str] = set()  # the aliases that had a transaction when the step began
         self.options = {str(each): each for each in state.task.steps if isinstance(each, Step)}
         self.failures: dict[str, Failure] = {}
         self.follows_failure = False  # the handler has met a failure, and no step has run since
 
     def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
         """Run a step's function within the step's own timeout and attempts, if it has any."""
-        attempt, marks, own = self._attempt, self._marks, self.options.get(word_of(step.name))
+        attempt, marks, own = self._attempt, self._marks, self.options.get(base_name_of(step.name))
         most = attempt.job.max_attempts
         if own is not None and not step.detail.get("after_error"):
             most = own.max_attempts or marks.max_attempts
             # The job's row must allow one more failure, or a crash in the last try would dead-letter the job.
             if "max_attempts" not in step.detail or attempt.job.max_attempts <= most:
-                step = marks.write(step.noting(max_attempts=marks.max_attempts), max_attempts=most + 1)
+                step = marks.write(step.with_detail(max_attempts=marks.max_attempts), max_attempts=most + 1)
             elif attempt.job.failures >= most:
                 error = last_failure(attempt)
-                return self._failed_for_good(step, error, Failed(describe(error)))
+                return self._record_final_failure(step, error, Failed(describe_error(error)))
         # Record that this step has begun. Otherwise a requeue would reopen the failed step that led here.
         if self.follows_failure and step.name not in marks.known:
             marks.write(step, advances=False)
         if own is None or own.timeout is None:
-            return self._try(function, atomic, step, most)
-        attempt.time_step(own.timeout)
+            return self._run_and_record(function, atomic, step, most)
+        attempt.set_step_timeout(own.timeout)
         try:
-            done = self._try(function, atomic, step, most)
+            done = self._run_and_record(function, atomic, step, most)
         finally:
-            attempt.time_step(None)
+            attempt.set_step_timeout(None)
         if attempt.switch.reason is StopReason.TIMEOUT and attempt.deadline is attempt.step_deadline:
             # The step finished after its timeout, and the request to stop can't be withdrawn.
-            self._course.end(Snooze(1), Released())
+            self._state.end_attempt(Snooze(1), Released())
         return done
 
-    def _try(self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int) -> StepRecord:
+    def _run_and_record(
+        self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int
+    ) -> StepRecord:
         marks, called, stored = self._marks, False, list[str]()
 
         def work() -> StepRecord:
             nonlocal called
             called = True
             with ExitStack() as stack:
-                for alias in self._around:
-                    stack.enter_context(self._only_reading(connections[alias]))
-                stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
-            marks.deleted.look()
+                for alias in self._outer_transactions:
+                    stack.enter_context(self._forbid_writes(connections[alias]))
+                stored.append(
+                    self._encode_result(
+                        step, self._await_if_needed(self._call_function(function), atomic=atomic)
+                    )
+                )
+            marks.deleted.detect_deletions()
             return with_result(step, stored[0])
 
-        self._around = marks.other_transactions
+        self._outer_transactions = marks.other_transactions
         try:
             with self._recording_deletions_at_shutdown(step):
                 done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
             # This may recur in each attempt, so it must count as a failure.
-            if reads_old_snapshot(error.__cause__ or error):
+            if is_stale_snapshot(error.__cause__ or error):
                 raise Retry(
                     1,
                     f"the atomic step {step.name!r} can't begin while a query is being read: on SQLite, "
@@ -123,9 +134,9 @@ class Functions:
         except (InvalidOutput, InvalidStep, LeaseGone):
             raise
         except Exception as error:
-            if self._course.ending is not None or not called or (stored and is_outage(error)):
+            if self._state.ending is not None or not called or (stored and is_outage(error)):
                 raise
-            return self._failed(step, error, most)
+            return self._handle_step_error(step, error, most)
         return done if atomic else marks.write(done)
 
     @contextmanager
@@ -136,11 +147,11 @@ class Functions:
         except (Stopped, CancelledError):
             if self._attempt.switch.reason is StopReason.SHUTDOWN:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
-                    if self._marks.deleted.look() and self._marks.commits_at_once:
+                    if self._marks.deleted.detect_deletions() and self._marks.commits_immediately:
                         self._marks.write(step, advances=False)
             raise
 
-    def _called(self, function: Callable[[], Any]) -> Any:
+    def _call_function(self, function: Callable[[], Any]) -> Any:
         pid = os.getpid()
         try:
             return function()
@@ -149,20 +160,20 @@ class Functions:
                 raise
             return None
         except RuntimeError as error:
-            if self._course.coroutine is None or not _NO_LOOP.search(str(error)):
+            if self._state.handler_task is None or not _NO_EVENT_LOOP_ERROR.search(str(error)):
                 raise
             raise InvalidStep(
-                f"The function of the step {self._course.inside!r} is called in a thread, without an event "
+                f"The function of the step {self._state.current_step!r} is called in a thread, without an event "
                 "loop. Put gather(), shield() and create_task() into an `async def`, and pass that."
             ) from error
 
-    def _awaited(self, value: Any, *, atomic: bool) -> Any:
+    def _await_if_needed(self, value: Any, *, atomic: bool) -> Any:
         if not inspect.isawaitable(value):
             return value
         if atomic:
             getattr(value, "close", str)()
             raise InvalidStep(
-                f"The atomic step {self._course.inside!r} got a coroutine. Give it a plain function."
+                f"The atomic step {self._state.current_step!r} got a coroutine. Give it a plain function."
             )
 
         async def wait() -> Any:
@@ -175,12 +186,12 @@ class Functions:
 
         return async_to_sync(wait)()
 
-    def _stored(self, step: StepRecord, value: Any) -> str:
-        if self._course.ending is not None:  # the function has caught Suspended
+    def _encode_result(self, step: StepRecord, value: Any) -> str:
+        if self._state.ending is not None:  # the function has caught Suspended
             raise Suspended
         self._attempt.before_mark()
         try:
-            return values.encode(self._task, value, max(MOST_BYTES, conf.size("MAX_OUTPUT")))
+            return values.encode(self._task, value, max(MAX_RESULT_BYTES, conf.size_in_bytes("MAX_OUTPUT")))
         except Exception as error:  # a lazy value runs code that may raise anything
             if is_outage(error):
                 raise
@@ -190,17 +201,17 @@ class Functions:
             ) from error
 
     @contextmanager
-    def _only_reading(self, connection: Any) -> Iterator[None]:
+    def _forbid_writes(self, connection: Any) -> Iterator[None]:
         """Reject a step that writes, or adds an ``on_commit`` function, in a transaction around the step."""
 
         def refuse() -> None:
-            self._course.refuse(
-                f"The step {self._course.inside!r} writes to {connection.alias!r} inside a transaction that "
+            self._state.reject_misuse(
+                f"The step {self._state.current_step!r} writes to {connection.alias!r} inside a transaction that "
                 "the handler has opened, or waits for its commit. A wait or a retry would roll that back, "
                 "and the step would stay done. Open the transaction inside the step's function."
             )
 
-        def watch(run: Run, sql: Any, *rest: Any) -> Any:
+        def watch(run: Execute, sql: Any, *rest: Any) -> Any:
             if is_write(sql):
                 refuse()
             return run(sql, *rest)
@@ -212,55 +223,55 @@ class Functions:
             refuse()
 
     def _refuse_open_transaction(self) -> None:
-        if not self._marks.commits_at_once or self._marks.other_transactions - self._around:
-            self._course.refuse(
-                f"The step {self._course.inside!r} has left a transaction open. Use atomic() in a with "
+        if not self._marks.commits_immediately or self._marks.other_transactions - self._outer_transactions:
+            self._state.reject_misuse(
+                f"The step {self._state.current_step!r} has left a transaction open. Use atomic() in a with "
                 "statement."
             )
 
-    def _failed(self, step: StepRecord, error: Exception, most: int) -> StepRecord:
+    def _handle_step_error(self, step: StepRecord, error: Exception, most: int) -> StepRecord:
         """Record a step's error if this was its last try. Otherwise end the attempt with the error."""
         job = self._attempt.job
-        note(error, f"In the step {step.name!r}.")
-        outcome = self._judge(error)
+        add_error_note(error, f"In the step {step.name!r}.")
+        outcome = self._outcome_of_error(error)
         # A step that was asked to stop may fail because of that request, for example in a ``finally`` block.
         stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
         is_last, has_deleted = job.failures + 1 >= most, False
         with suppress(DatabaseError, InterfaceError):
-            has_deleted = self._marks.deleted.look()
+            has_deleted = self._marks.deleted.detect_deletions()
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
             # The step may have had an effect. Write a mark, so that code without this step won't run the job.
-            if (has_deleted or step.name not in self._marks.known) and self._marks.commits_at_once:
+            if (has_deleted or step.name not in self._marks.known) and self._marks.commits_immediately:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
             if stop is None:
-                self._course.end(error, outcome)
+                self._state.end_attempt(error, outcome)
             stopped = Stopped(stop)
             stopped.__cause__ = error
-            self._course.end(stopped)
+            self._state.end_attempt(stopped)
         self._refuse_open_transaction()
-        return self._failed_for_good(step, error, outcome)
+        return self._record_final_failure(step, error, outcome)
 
-    def _failed_for_good(self, step: StepRecord, error: Exception, outcome: Failed) -> StepRecord:
+    def _record_final_failure(self, step: StepRecord, error: Exception, outcome: Failed) -> StepRecord:
         failures = self._attempt.job.failures
-        step = step.noting(causes=causes_of(error), words=list(self._task.steps))
-        failed = self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
+        step = step.with_detail(causes=error_class_names(error), words=list(self._task.steps))
+        failed = self._marks.write(step._replace(done=True, error=cause_from_error(outcome.error)))
         self.failures[step.name] = Failure(error, outcome, failures)
         self._unreported[step.name] = error
         return failed
 
-    def _judge(self, error: Exception) -> Outcome:
+    def _outcome_of_error(self, error: Exception) -> Outcome:
         """Return the outcome that a step's error would give the attempt."""
         attempt, task = self._attempt, self._task
-        outcome = outcomes.of_error(attempt, task, error)
+        outcome = outcomes.from_exception(attempt, task, error)
         # An outage is retried despite ``retry_on``. Otherwise a failover would fail every job in a step.
-        if isinstance(outcome, Failed) and is_outage(alone(error)):
-            outcome = replace(outcome, final=isinstance(alone(error), task.give_up_on))
+        if isinstance(outcome, Failed) and is_outage(unwrap_group(error)):
+            outcome = replace(outcome, final=isinstance(unwrap_group(error), task.give_up_on))
         outcome = outcomes.with_backoff(attempt, outcome, task)
         attempt.error = None  # the handler may still catch the failure and continue
         return outcome
 
-    def report_caught(self) -> None:
+    def report_caught_failures(self) -> None:
         """Report the failures of steps that the handler has caught.
 
         Otherwise a bug in a step would go unnoticed: each job would take its fallback, such as a refund, and
@@ -270,10 +281,10 @@ class Functions:
             name, error = self._unreported.popitem()
             copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
 
-    def not_caught(self, error: StepFailed) -> None:
+    def handle_uncaught_failure(self, error: StepFailed) -> None:
         """End the attempt with the step's original exception, so that filters and alerts can find it."""
-        self._attempt.notes.step, self._course.ending = error.step, Ending(error)
+        self._attempt.notes.step, self._state.ending = error.step, AttemptEnding(error)
         self._unreported.pop(error.step, None)
         if (failure := self.failures.pop(error.step, None)) is not None:
-            self._course.ending = Ending(failure.error, replace(failure.outcome, final=True))
-            self._attempt.count_from(failure.failures, self._attempt.job.max_attempts)
+            self._state.ending = AttemptEnding(failure.error, replace(failure.outcome, final=True))
+            self._attempt.set_failure_counts(failure.failures, self._attempt.job.max_attempts)

@@ -8,13 +8,13 @@ from uuid import UUID
 from django.db.models import Q, TextField, Value
 from django.db.models.functions import Coalesce, Left
 
-from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, Kind
+from django_backwave.core.steps import MAX_PENDING_EVENTS, MAX_STEPS, Kind
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
-from django_backwave.models.fields import as_text
+from django_backwave.models.fields import select_raw_text
 
 #: The characters that are shown of a result, an error or an event's value.
-SHOWN = 200
+EXCERPT_LENGTH = 200
 
 
 class Wait(NamedTuple):
@@ -26,17 +26,17 @@ class Wait(NamedTuple):
     events: list[str]
 
 
-def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
+def current_waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     """Return each job's current wait, if any. A deploy may leave several steps open; the last one counts."""
-    found = steps.in_order(steps.of(job_ids, using).filter(done_at=None).defer("result"))
-    records = {mark.job_id: steps.record_of(mark) for mark in found}
+    found = steps.order_by_last_write(steps.step_marks(job_ids, using).filter(done_at=None).defer("result"))
+    records = {mark.job_id: steps.to_step_record(mark) for mark in found}
     last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
     return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
 
 
 def was_woken(job_id: UUID, names: Collection[str], *, using: str) -> bool:
     """Whether a job has an event with one of these names that has already made it due."""
-    return events.of(job_id, using).filter(name__in=names, fresh=None).exists()
+    return events.pending_events(job_id, using).filter(name__in=names, fresh=None).exists()
 
 
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
@@ -46,14 +46,16 @@ def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], lis
     """
 
     def excerpt(*columns: str) -> Any:
-        texts = map(as_text, columns)
+        texts = map(select_raw_text, columns)
         return (
-            Left(Coalesce(*texts, Value(""), output_field=TextField()), SHOWN + 1) if secrets else Value("")
+            Left(Coalesce(*texts, Value(""), output_field=TextField()), EXCERPT_LENGTH + 1)
+            if secrets
+            else Value("")
         )
 
-    marks = steps.in_order(steps.of([job_id], using)).defer("result", "error")
-    sent = events.of(job_id, using).defer("value")
+    marks = steps.order_by_last_write(steps.step_marks([job_id], using)).defer("result", "error")
+    sent = events.pending_events(job_id, using).defer("value")
     return (
-        list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MOST_STEPS]),
-        list(sent.annotate(text=excerpt("value"))[:MOST_EVENTS]),
+        list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MAX_STEPS]),
+        list(sent.annotate(text=excerpt("value"))[:MAX_PENDING_EVENTS]),
     )

@@ -3,29 +3,31 @@
 from typing import Any
 from uuid import UUID
 
-from django_backwave.base.timestamps import for_users
+from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.steps import PREFIX, Kind, StepInfo, kind_of
+from django_backwave.core.steps import PREFIX, Kind, StepInfo, kind_from_stored
 from django_backwave.features.steps import values
 from django_backwave.features.steps.store import marks as store
 from django_backwave.models import Job
-from django_backwave.models.fields import as_text
+from django_backwave.models.fields import select_raw_text
 
 
 def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
     """Return a job's steps in the order in which they began."""
     is_unfinished = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED).exists()
-    marks = store.of([job_id], using).readable().defer("result").annotate(text=as_text("result"))
+    marks = (
+        store.step_marks([job_id], using).readable().defer("result").annotate(text=select_raw_text("result"))
+    )
     return [
         StepInfo(
             name=mark.name.removeprefix(PREFIX),
-            kind=kind_of(mark.kind or ""),
+            kind=kind_from_stored(mark.kind or ""),
             state=state_of(mark, failed=mark.error is not None, goes_on=is_unfinished),
-            begun_at=for_users(mark.begun_at),
-            done_at=mark.done_at and for_users(mark.done_at),
-            until=mark.until and for_users(mark.until),
-            result=values.with_tags(mark.text or "null"),
-            event=store.record_of(mark).event,
+            begun_at=to_project_datetime(mark.begun_at),
+            done_at=mark.done_at and to_project_datetime(mark.done_at),
+            until=mark.until and to_project_datetime(mark.until),
+            result=values.decode_keeping_tags(mark.text or "null"),
+            event=store.to_step_record(mark).event,
             error=mark.error,
         )
         for mark in marks.order_by("pk")

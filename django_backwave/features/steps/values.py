@@ -18,24 +18,24 @@ from django.utils.functional import LazyObject, Promise
 
 from django_backwave.client import payload, results
 from django_backwave.client.arguments import model_references
-from django_backwave.client.arguments.decode import Reader
-from django_backwave.client.arguments.encode import TooLarge, Writer
+from django_backwave.client.arguments.decode import TagDecoder
+from django_backwave.client.arguments.encode import TagEncoder, TooLarge
 from django_backwave.client.arguments.scalars import scalar_of
-from django_backwave.client.arguments.type_tags import TYPED, Tagged, escaped, unescaped
+from django_backwave.client.arguments.type_tags import TYPED, Tagged, escape_tags, unescape_tags
 from django_backwave.core.jsontext import decode_json, encode_json
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
 #: The type tags that only results have: for a dict with non-string keys, and for the result of an enqueue.
-_PAIRS = "$pairs"
-_JOB = "$job"
+_PAIRS_TAG = "$pairs"
+_JOB_TAG = "$job"
 
 #: The classes that plain JSON can represent only as strings.
-_AS_TEXT = (date, time, timedelta, Decimal, UUID, bytes)
+_STRING_ENCODED_TYPES = (date, time, timedelta, Decimal, UUID, bytes)
 
 #: The start of every encoded value that has type tags.
-_MARKER = encode_json([TYPED]).removesuffix("]")
+_TYPED_PREFIX = encode_json([TYPED]).removesuffix("]")
 
 
 def encode(task: BackWaveTask, value: Any, most: int) -> str:
@@ -45,7 +45,7 @@ def encode(task: BackWaveTask, value: Any, most: int) -> str:
         plain = writer.value(value)
         text = encode_json(plain)
         if writer.typed or is_typed(text):
-            text = encode_json([TYPED, escaped(plain)])
+            text = encode_json([TYPED, escape_tags(plain)])
     if text is None or len(text.encode()) > most:
         raise ValueError(
             f"More than {most:,} bytes of JSON (store the data elsewhere, and hand over its key)"
@@ -55,79 +55,93 @@ def encode(task: BackWaveTask, value: Any, most: int) -> str:
 
 def is_typed(text: str) -> bool:
     """Whether a stored value has type tags."""
-    return text.startswith(_MARKER)
+    return text.startswith(_TYPED_PREFIX)
 
 
-def with_tags(text: str) -> Any:
+def decode_keeping_tags(text: str) -> Any:
     """Return a stored value as JSON data that keeps its type tags, like a result's ``args``."""
     stored = decode_json(text)
-    return unescaped(stored[1]) if is_typed(text) and len(stored) == 2 else stored
+    return unescape_tags(stored[1]) if is_typed(text) and len(stored) == 2 else stored
 
 
 def decode(task: BackWaveTask, text: str) -> Any:
     """Decode a stored value, and fetch the current rows of its model instances. Raises InvalidArguments."""
     if not is_typed(text):
         return decode_json(text)
-    stored, references = with_tags(text), dict[model_references.Reference, Model]()
-    value = _ValueReader(task, lambda each: references.setdefault(each, each.unread())).value(stored)
+    stored, references = decode_keeping_tags(text), dict[model_references.Reference, Model]()
+    value = _ValueReader(task, lambda each: references.setdefault(each, each.deferred_instance())).value(
+        stored
+    )
     if not references:
         return value
-    rows = model_references.fetch(references, may_be_gone=lambda _: True)
+    rows = model_references.fetch_instances(references, may_be_gone=lambda _: True)
     return _ValueReader(task, rows.__getitem__).value(stored)
 
 
-class _ValueWriter(Writer):
-    def _unusual(self, value: Any, depth: int) -> Any:
+class _ValueWriter(TagEncoder):
+    def _encode_non_json(self, value: Any, depth: int) -> Any:
         kind = type(value)
-        if isinstance(value, Model | results.JobResult) or kind in (set, frozenset) or self._is_named(kind):
-            return self._exact(value, depth)
+        if (
+            isinstance(value, Model | results.JobResult)
+            or kind in (set, frozenset)
+            or self._is_declared_type(kind)
+        ):
+            return self._encode_exactly(value, depth)
         if issubclass(kind, LazyObject):
-            return self._loose(value._wrapped, depth)  # isinstance has evaluated it
+            return self._encode_loosely(value._wrapped, depth)  # isinstance has evaluated it
         if kind is Tagged or isinstance(value, QuerySet):
-            return self._container(dict(value) if kind is Tagged else list(value), depth, self._loose)
-        if isinstance(value, (*_AS_TEXT, Promise)):
-            return self._simple(payload.plain_json(value, convert=True))
-        return super()._unusual(value, depth)
+            return self._encode_container(
+                dict(value) if kind is Tagged else list(value), depth, self._encode_loosely
+            )
+        if isinstance(value, (*_STRING_ENCODED_TYPES, Promise)):
+            return self._encode_scalar(payload.to_plain_json(value, convert=True))
+        return super()._encode_non_json(value, depth)
 
-    def _is_named(self, kind: type) -> bool:
+    def _is_declared_type(self, kind: type) -> bool:
         scalar = scalar_of(kind)  # also compare the scalar types, because freezegun replaces the classes
         return kind in self._task.types or (scalar is not None and scalar in map(scalar_of, self._task.types))
 
-    def _exact(self, value: Any, depth: int) -> Any:
+    def _encode_exactly(self, value: Any, depth: int) -> Any:
         if type(value) is dict and any(type(key) is not str for key in value):
-            return self._pairs(value, depth, self._exact)
-        return super()._exact(value, depth)
+            return self._write_as_pairs(value, depth, self._encode_exactly)
+        return super()._encode_exactly(value, depth)
 
-    def _tag(self, value: Any, depth: int) -> tuple[str, Any]:
+    def _encode_as_tag(self, value: Any, depth: int) -> tuple[str, Any]:
         if isinstance(value, results.JobResult):
-            return _JOB, self._exact(results.snapshot(value), depth)
-        return super()._tag(value, depth)
+            return _JOB_TAG, self._encode_exactly(results.to_snapshot(value), depth)
+        return super()._encode_as_tag(value, depth)
 
-    def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
+    def _encode_container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
         kinds = set(map(type, value)) if isinstance(value, Mapping) else ()
-        odd = {kind for kind in kinds if not issubclass(kind, str) or issubclass(kind, self._kept)}
+        odd = {kind for kind in kinds if not issubclass(kind, str) or issubclass(kind, self._exact_types)}
         if not odd:
-            return super()._container(value, depth, write)
-        as_text = all(issubclass(kind, (int, float, type(None), Promise, *_AS_TEXT)) for kind in odd)
-        if not as_text or dict in self._task.types or all(map(self._is_named, odd)):
-            return self._pairs(value, depth, write)
-        plain = {payload.converted_key(key): each for key, each in value.items()}
+            return super()._encode_container(value, depth, write)
+        as_text = all(
+            issubclass(kind, (int, float, type(None), Promise, *_STRING_ENCODED_TYPES)) for kind in odd
+        )
+        if not as_text or dict in self._task.types or all(map(self._is_declared_type, odd)):
+            return self._write_as_pairs(value, depth, write)
+        plain = {payload.stringify_key(key): each for key, each in value.items()}
         payload.check_keys_differ(plain, value)
-        return super()._container(plain, depth, write)
+        return super()._encode_container(plain, depth, write)
 
-    def _pairs(self, value: Mapping[Any, Any], depth: int, write: Callable[[Any, int], Any]) -> Tagged:
+    def _write_as_pairs(
+        self, value: Mapping[Any, Any], depth: int, write: Callable[[Any, int], Any]
+    ) -> Tagged:
         self.typed = True
-        keys = self._container(list(value), depth + 1, self._key_of_pair)
-        return Tagged({_PAIRS: [keys, self._container(list(value.values()), depth + 1, write)]})
+        keys = self._encode_container(list(value), depth + 1, self._write_pair_key)
+        return Tagged({_PAIRS_TAG: [keys, self._encode_container(list(value.values()), depth + 1, write)]})
 
-    def _key_of_pair(self, key: Any, depth: int) -> Any:
-        return (self._loose if isinstance(key, str | int | Promise) else self._exact)(key, depth)
+    def _write_pair_key(self, key: Any, depth: int) -> Any:
+        return (self._encode_loosely if isinstance(key, str | int | Promise) else self._encode_exactly)(
+            key, depth
+        )
 
 
-class _ValueReader(Reader):
-    def _tagged(self, stored: Tagged) -> Any:
-        if _PAIRS in stored:
-            return dict(zip(*self.value(stored[_PAIRS]), strict=True))
-        if _JOB in stored:
-            return results.of_snapshot(self.value(stored[_JOB]))
-        return super()._tagged(stored)
+class _ValueReader(TagDecoder):
+    def _decode_tag(self, stored: Tagged) -> Any:
+        if _PAIRS_TAG in stored:
+            return dict(zip(*self.value(stored[_PAIRS_TAG]), strict=True))
+        if _JOB_TAG in stored:
+            return results.from_snapshot(self.value(stored[_JOB_TAG]))
+        return super()._decode_tag(stored)

@@ -10,25 +10,25 @@ from django.db import DatabaseError, connections, router
 from django.db.models import QuerySet
 
 from django_backwave import conf
-from django_backwave.amqp.sequences import flush_of
+from django_backwave.amqp.sequences import new_flush_job
 from django_backwave.amqp.store import message_sequences
 from django_backwave.client import discovery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import REQUEUEABLE, UNFINISHED
-from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.decide import ScheduleRow
 from django_backwave.features.schedules.declared import declared_rules
-from django_backwave.features.schedules.reads import Survey
+from django_backwave.features.schedules.reads import StatusReader
 from django_backwave.features.schedules.store.operate import set_paused
-from django_backwave.management.database_check import usable_database
+from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.models import Job, Lease, Outgoing
 from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.database import clock
-from django_backwave.store.database.aliases import VENDORS, address_of, watched
-from django_backwave.store.database.errors import one_line
-from django_backwave.store.maintenance.expire import expire_dead
+from django_backwave.store.database.aliases import VENDORS, aliases_with_jobs, database_identity
+from django_backwave.store.database.errors import one_line_message
+from django_backwave.store.maintenance.expire import expire_dead_worker
 from django_backwave.store.operate.actions import cancel
-from django_backwave.store.operate.bulk import SLICE
+from django_backwave.store.operate.bulk import BATCH_SIZE
 from django_backwave.store.operate.discard import discard
 from django_backwave.store.reads import lookups
 
@@ -54,12 +54,12 @@ class Command(EscapingCommand):
         except ImportError as error:
             raise CommandError(f"Nothing was changed, because schedules could be missed. {error}") from error
         given = [databases] if isinstance(databases, str) else databases
-        aliases = [usable_database(alias) for alias in given or _with_tables()]
+        aliases = [require_usable_database(alias) for alias in given or _databases_with_tables()]
         for using in aliases:
             self.stdout.write(
-                f"{_described(using)}\n"
-                f"  unfinished jobs to cancel and discard: {_unfinished(using).count():,}\n"
-                f"  dead letters and cancelled jobs to discard: {_requeueable(using).count():,}\n"
+                f"{_describe_database(using)}\n"
+                f"  unfinished jobs to cancel and discard: {_unfinished_jobs(using).count():,}\n"
+                f"  dead letters and cancelled jobs to discard: {_requeueable_jobs(using).count():,}\n"
                 f"  unsent messages to delete: {Outgoing.objects.using(using).count():,}\n"
                 f"  schedules to pause: {sum(1 for _ in _active_schedules(using)):,}"
             )
@@ -68,15 +68,15 @@ class Command(EscapingCommand):
                 "BACKWAVE['RABBITMQ'] is set. If it names production's broker, workers here would send to "
                 "it, and a consumer would take production's messages. Change it before you start either."
             )
-        _refuse_in_use(aliases)
+        _refuse_if_in_use(aliases)
         if interactive:
-            self._ask()
-            _refuse_in_use(aliases)
+            self._confirm()
+            _refuse_if_in_use(aliases)
         for using in aliases:
-            _clear(using)
-            self.stdout.write(f"Cleared {_described(using)}.")
+            _clear_database(using)
+            self.stdout.write(f"Cleared {_describe_database(using)}.")
 
-    def _ask(self) -> None:
+    def _confirm(self) -> None:
         try:
             answer = input("This can't be undone. If none of these databases is production's, type 'copy': ")
         except EOFError:
@@ -85,76 +85,78 @@ class Command(EscapingCommand):
             raise CommandError("Nothing was changed.")
 
 
-def _with_tables() -> list[str]:
+def _databases_with_tables() -> list[str]:
     """Return the databases that have this package's tables.
 
     Every alias is tried, because a database can have an outbox without being listed in any setting.
     """
-    found = {address_of(alias): alias for alias in conf.job_databases()}
-    for alias in dict.fromkeys([*watched(), *connections]):
+    found = {database_identity(alias): alias for alias in conf.job_databases()}
+    for alias in dict.fromkeys([*aliases_with_jobs(), *connections]):
         connection = connections[alias]
         if connection.vendor in VENDORS and router.allow_migrate_model(alias, Job):
             try:
                 if Job._meta.db_table in connection.introspection.table_names():
-                    found.setdefault(address_of(alias), alias)
+                    found.setdefault(database_identity(alias), alias)
             except DatabaseError as error:
                 raise CommandError(
-                    f"Nothing was changed: {_described(alias)} cannot be reached: {one_line(error)}. If it "
+                    f"Nothing was changed: {_describe_database(alias)} cannot be reached: {one_line_message(error)}. If it "
                     "has no jobs, name the others with --database."
                 ) from error
     return list(found.values())
 
 
-def _described(using: str) -> str:
+def _describe_database(using: str) -> str:
     host, port, name = (connections[using].settings_dict[key] for key in ("HOST", "PORT", "NAME"))
     return f"{using!r} (database {name} on {host or 'this host'}{f', port {port}' if port else ''})"
 
 
-def _refuse_in_use(aliases: list[str]) -> None:
+def _refuse_if_in_use(aliases: list[str]) -> None:
     for using in aliases:
         workers = [each.name for each in lookups.live_workers(using=using)]
         if live := workers + [each.name for each in lookups.live_consumers(clock.read(using), using=using)]:
             raise CommandError(
-                f"Nothing was changed: {_described(using)} may be production, because {live[0]} works on it. "
-                f"If it is a copy, stop its workers and consumers, and wait {lookups.SILENCE:.0f} seconds."
+                f"Nothing was changed: {_describe_database(using)} may be production, because {live[0]} works on it. "
+                f"If it is a copy, stop its workers and consumers, and wait {lookups.MAX_SILENCE_SECONDS:.0f} seconds."
             )
 
 
-def _unfinished(using: str) -> QuerySet[Job]:
+def _unfinished_jobs(using: str) -> QuerySet[Job]:
     return Job.objects.using(using).filter(state__in=UNFINISHED)
 
 
-def _requeueable(using: str) -> QuerySet[Job]:
+def _requeueable_jobs(using: str) -> QuerySet[Job]:
     return Job.objects.using(using).filter(~DISCARDED, state__in=REQUEUEABLE, attempt__lt=LAST_ATTEMPT)
 
 
-def _active_schedules(using: str) -> Iterator[Row]:
+def _active_schedules(using: str) -> Iterator[ScheduleRow]:
     """Yield the schedules that are not paused, also the declared ones that have no row yet."""
-    survey, last = Survey(declared_rules(using), using=using), ""
-    while page := survey.page(after=last, search="", size=SLICE):
+    survey, last = StatusReader(declared_rules(using), using=using), ""
+    while page := survey.page(after=last, search="", size=BATCH_SIZE):
         yield from (each.row for each in page if not each.row.paused_at)
         last = page[-1].row.id
 
 
-def _clear(using: str) -> None:
+def _clear_database(using: str) -> None:
     """Pause the schedules, delete unsent messages, and cancel and discard the jobs of one database.
 
     The order matters: deleting a message enqueues a job, and only an ended job can be discarded.
     """
 
     def in_batches(rows: QuerySet[Any], change: Callable[..., object]) -> None:
-        for ids in batched(rows.values_list("pk", flat=True), SLICE):
+        for ids in batched(rows.values_list("pk", flat=True), BATCH_SIZE):
             change(ids, actor=ACTOR, using=using)
 
     for row in _active_schedules(using):
         set_paused(row, True, actor=ACTOR, using=using)
-    in_batches(Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=flush_of))
+    in_batches(
+        Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=new_flush_job)
+    )
     # Celery's result backend may still be production's, and its errbacks would be new jobs.
-    in_batches(_unfinished(using), partial(cancel, tell_celery=False))
+    in_batches(_unfinished_jobs(using), partial(cancel, tell_celery=False))
     for worker in set(Lease.objects.using(using).values_list("worker", flat=True)):
-        while expire_dead(worker, ordered=True, jitter=lambda: 0.0, using=using):
+        while expire_dead_worker(worker, ordered=True, jitter=lambda: 0.0, using=using):
             pass
     # Discard, because a requeue by filter skips discarded jobs.
     in_batches(
-        _requeueable(using), partial(discard, note="A copy of production", done=False, among=REQUEUEABLE)
+        _requeueable_jobs(using), partial(discard, note="A copy of production", done=False, among=REQUEUEABLE)
     )

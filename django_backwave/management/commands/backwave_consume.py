@@ -8,22 +8,27 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_backwave import system
-from django_backwave.amqp.broker_settings import Broker, configured
+from django_backwave.amqp.broker_settings import Broker, configured_broker
 from django_backwave.amqp.current_link import logger
 from django_backwave.amqp.receivers import Receiver, declared
 from django_backwave.client import hooks
 from django_backwave.client.discovery import discover
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import short_repr
 from django_backwave.exceptions import BrokerUnavailable
-from django_backwave.management.arguments import seconds, whole
+from django_backwave.management.arguments import int_parser, seconds_parser
 from django_backwave.management.console import log_to_console
-from django_backwave.management.database_check import usable_database, wait_for_database
+from django_backwave.management.database_check import require_usable_database, wait_for_database
 from django_backwave.management.long_running import (
-    MOST_MEGABYTES,
-    enough_memory,
-    try_heartbeat_file,
+    MAX_MEGABYTES,
+    check_heartbeat_file,
+    validate_memory_limit,
 )
-from django_backwave.management.reloader import RELOAD_TIMEOUT, START_AGAIN, reloader_pid, reloading
+from django_backwave.management.reloader import (
+    RELOAD_TIMEOUT,
+    RESTART_EXIT_CODE,
+    reloader_pid,
+    run_with_reload,
+)
 from django_backwave.management.sharding import ShardSafeCommand
 from django_backwave.worker import startup_context
 from django_backwave.worker.processes import signals
@@ -37,8 +42,8 @@ class Command(ShardSafeCommand):
     """Runs the handlers of ``@on_message`` until SIGTERM or SIGINT."""
 
     help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
-    _ends_process = _checks_later = False
-    _running: "Consumer | None" = None
+    _owns_process = _defers_checks = False
+    _consumer: "Consumer | None" = None
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options."""
@@ -53,21 +58,21 @@ class Command(ShardSafeCommand):
         add("--declare", action="store_true", help="Make missing broker queues: durable, quorum, unbound.")
         add(
             "--prefetch",
-            type=whole(1, 65_535),
+            type=int_parser(1, 65_535),
             default=200,
             metavar="N",
             help="Unacked messages of each broker queue that this process may hold. Default: 200.",
         )
         add(
             "--batch",
-            type=whole(1, 400),
+            type=int_parser(1, 400),
             default=100,
             metavar="N",
             help="The most messages in one transaction. Default: 100.",
         )
         add(
             "--shutdown-timeout",
-            type=seconds(0),
+            type=seconds_parser(0),
             default=25.0,
             metavar="S",
             help="Seconds at a shutdown to apply the messages that have arrived. Default: 25.",
@@ -80,7 +85,7 @@ class Command(ShardSafeCommand):
         )
         add(
             "--max-memory",
-            type=whole(1, MOST_MEGABYTES),
+            type=int_parser(1, MAX_MEGABYTES),
             metavar="MB",
             help="Apply the messages that have arrived and exit with 0 above this many megabytes of memory.",
         )
@@ -88,14 +93,14 @@ class Command(ShardSafeCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Record that the command owns this process, and so may end it."""
-        self._ends_process = True
+        self._owns_process = True
         signals.exit_on_sigterm_as_pid_1()
         signals.ignore_user_signals()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """With ``--reload``, defer the system checks, so that the reloader survives a mistake in the code."""
-        self._checks_later = options["reload"] and not options["skip_checks"]
+        self._defers_checks = options["reload"] and not options["skip_checks"]
         return super().execute(
             *args, **options | {"skip_checks": options["skip_checks"] or options["reload"]}
         )
@@ -105,54 +110,54 @@ class Command(ShardSafeCommand):
         log_to_console(options["verbosity"], self.style)
         if options["reload"]:
             options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_TIMEOUT)
-            reloading(partial(self._run, **options), self._stop)
+            run_with_reload(partial(self._run, **options), self._stop)
         else:
             self._run(**options)
 
     def _stop(self) -> None:
-        if self._running is not None:
-            self._running.stop()
-            self._running.exited.wait(2 * RELOAD_TIMEOUT)
+        if self._consumer is not None:
+            self._consumer.stop()
+            self._consumer.exited.wait(2 * RELOAD_TIMEOUT)
 
     def _run(self, **options: Any) -> None:
         """Check the handlers, the databases and the broker queues, and then consume."""
         parent = reloader_pid() if options["reload"] else None
         discover()
-        if self._checks_later:
+        if self._defers_checks:
             self.check()
-        hooks.around()  # load now, so that a wrong path stops the consumer instead of failing each message
-        receivers, broker = _chosen(options["queues"]), configured()
+        hooks.around_hooks()  # load now, so that a wrong path stops the consumer instead of failing each message
+        receivers, broker = _select_receivers(options["queues"]), configured_broker()
         if broker is None:
             raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')
         for using in {each.database for each in receivers.values()}:
             if options["reload"]:
                 wait_for_database(using)
-            connections[usable_database(using)].close()
-        try_heartbeat_file(options["heartbeat_file"])
+            connections[require_usable_database(using)].close()
+        check_heartbeat_file(options["heartbeat_file"])
         _require_queues(broker, list(receivers), declare=options["declare"])
         from django_backwave.amqp.consuming.consumer import Consumer  # imported late, because it needs pika
 
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
-        given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])
-        startup_context.remember(owns_process=self._ends_process)
-        self._running = Consumer(broker, receivers, max_memory=most, parent=parent, **given)
-        problem = self._running.run()
-        self._end(problem, recycled=self._running.recycled, parent=parent)
+        given, most = {name: options[name] for name in names}, validate_memory_limit(options["max_memory"])
+        startup_context.capture_current(owns_process=self._owns_process)
+        self._consumer = Consumer(broker, receivers, max_memory=most, parent=parent, **given)
+        problem = self._consumer.run()
+        self._exit(problem, recycled=self._consumer.recycled, parent=parent)
 
-    def _end(self, problem: str | None, *, recycled: bool, parent: int | None) -> None:
-        if problem and not self._ends_process:
+    def _exit(self, problem: str | None, *, recycled: bool, parent: int | None) -> None:
+        if problem and not self._owns_process:
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
         # A live reloader ends this process after a requested stop. After a problem or recycling, exit here.
         if parent is not None and not system.is_orphan(parent):
             if problem or recycled:
-                end_process(1 if problem else START_AGAIN)
-        elif self._ends_process:
+                end_process(1 if problem else RESTART_EXIT_CODE)
+        elif self._owns_process:
             end_process(int(bool(problem)))
 
 
-def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
+def _select_receivers(typed: list[str] | None) -> dict[str, Receiver]:
     receivers = declared()
     if not receivers:
         raise CommandError(
@@ -162,19 +167,21 @@ def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
         name.strip() for text in typed or () for name in ([text] if text in receivers else text.split(","))
     ]
     for name in (name for name in names if name not in receivers):
-        raise CommandError(f"--queue {shown(name)} has no @on_message. There are: {', '.join(receivers)}.")
+        raise CommandError(
+            f"--queue {short_repr(name)} has no @on_message. There are: {', '.join(receivers)}."
+        )
     return {name: receivers[name] for name in names} or receivers
 
 
 def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
-    from django_backwave.amqp.rabbit.queue_inspection import STREAM_LOSES, STREAM_REMEDY, survey
+    from django_backwave.amqp.rabbit.queue_inspection import STREAM_PROBLEM, STREAM_REMEDY, inspect_queues
 
     try:
-        depths = survey(broker, queues, declare=declare)
+        depths = inspect_queues(broker, queues, declare=declare)
     except BrokerUnavailable as error:
         raise CommandError(f"RabbitMQ cannot be used: {error}. Check BACKWAVE['RABBITMQ'].") from error
     for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
-        logger.warning("action=stream_consumed queue=%s: %s. %s", queue, STREAM_LOSES, STREAM_REMEDY)
+        logger.warning("action=stream_consumed queue=%s: %s. %s", queue, STREAM_PROBLEM, STREAM_REMEDY)
     if missing := [queue for queue, depth in depths.items() if depth is None]:
         raise CommandError(
             f"The virtual host {broker.vhost!r} has no broker queue {', '.join(map(repr, missing))}. "

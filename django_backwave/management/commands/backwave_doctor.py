@@ -6,26 +6,26 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client import discovery, registry
-from django_backwave.management.arguments import number, seconds, whole
-from django_backwave.management.database_check import other_databases, usable_database
-from django_backwave.management.exit_codes import AnsweringCommand
-from django_backwave.management.sharding import ShardedCommand, named
-from django_backwave.monitoring.bridge_checks import examine_bridge
-from django_backwave.monitoring.doctor import examine
-from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
+from django_backwave.management.arguments import float_parser, int_parser, seconds_parser
+from django_backwave.management.database_check import other_databases, require_usable_database
+from django_backwave.management.exit_codes import ExitCodeCommand
+from django_backwave.management.sharding import ShardedCommand, resolve_shard_aliases
+from django_backwave.monitoring.bridge_checks import run_bridge_checks
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity
 
 #: The standard exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}
-CANNOT_TELL = 3
+EXIT_UNKNOWN = 3
 
-_LIMITS = Limits()
+_DEFAULT_LIMITS = CheckLimits()
 
 
-class Command(AnsweringCommand, ShardedCommand):
+class Command(ExitCodeCommand, ShardedCommand):
     """Prints the results of the checks, and exits with 0, 1 (warnings), 2 (errors) or 3 (unknown)."""
 
     help = "Check the invariants of the jobs' database. Reads only. Exits with 1 for warnings, 2 for errors."
-    unusable = CANNOT_TELL
+    database_error_exit_code = EXIT_UNKNOWN
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options; all durations are seconds."""
@@ -34,48 +34,48 @@ class Command(AnsweringCommand, ShardedCommand):
         super().add_arguments(parser)
         add(
             "--rows",
-            type=whole(1, 1_000_000),
-            default=_LIMITS.rows,
+            type=int_parser(1, 1_000_000),
+            default=_DEFAULT_LIMITS.rows,
             metavar="N",
             help="How many jobs of each state to check. Default: %(default)s.",
         )
         add(
             "--timeout",
-            type=number(0.01, 3600, "seconds"),
-            default=_LIMITS.timeout,
+            type=float_parser(0.01, 3600, "seconds"),
+            default=_DEFAULT_LIMITS.timeout,
             metavar="S",
             help="The longest time for one statement. Default: %(default)s.",
         )
         add(
             "--max-due-age",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Warn if a job has been due for longer. Default: as THRESHOLDS says.",
         )
         add(
             "--max-dead",
-            type=whole(0, 10**12),
-            default=_LIMITS.dead,
+            type=int_parser(0, 10**12),
+            default=_DEFAULT_LIMITS.dead,
             metavar="N",
             help="Warn if a queue has more dead letters, or jobs that wait for such. Default: 0.",
         )
         add(
             "--max-paused",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Warn if something has been paused for longer. Default: as THRESHOLDS says.",
         )
         add(
             "--max-running",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Warn if a job has run for longer without a timeout or progress. "
             "Default: as THRESHOLDS says.",
         )
         add(
             "--max-transaction-age",
-            type=seconds(0),
-            default=_LIMITS.transaction_age,
+            type=seconds_parser(0),
+            default=_DEFAULT_LIMITS.transaction_age,
             metavar="S",
             help="Warn if a transaction has been open for longer. Default: %(default)s.",
         )
@@ -83,10 +83,10 @@ class Command(AnsweringCommand, ShardedCommand):
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Examine one database."""
         try:
-            using = usable_database(options["database"])
+            using = require_usable_database(options["database"])
         except CommandError as error:
-            raise CommandError(str(error), returncode=CANNOT_TELL) from error
-        limits = Limits(
+            raise CommandError(str(error), returncode=EXIT_UNKNOWN) from error
+        limits = CheckLimits(
             rows=options["rows"],
             timeout=options["timeout"],
             due_age=options["max_due_age"],
@@ -96,15 +96,17 @@ class Command(AnsweringCommand, ShardedCommand):
             transaction_age=options["max_transaction_age"],
         )
         others = other_databases(options["database"])
-        results = examine(known=_known_names(), limits=limits, using=using, others=others)
-        if not options["shards"] or using == named(options["shards"])[0]:  # once: it covers all databases
-            results += examine_bridge(limits)
+        results = run_all_checks(known=_known_job_names(), limits=limits, using=using, others=others)
+        if (
+            not options["shards"] or using == resolve_shard_aliases(options["shards"])[0]
+        ):  # once: it covers all databases
+            results += run_bridge_checks(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if not options["json"]:
-            self._show(results, options["verbosity"])
+            self._print_results(results, options["verbosity"])
         return code, {"exit_code": code, "checks": [asdict(result) for result in results]}
 
-    def _show(self, results: list[Result], verbosity: int) -> None:
+    def _print_results(self, results: list[CheckResult], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}
         for result in results:
             # An unavailable check has a remedy only if a privilege is missing.
@@ -113,10 +115,10 @@ class Command(AnsweringCommand, ShardedCommand):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()
                 self.stdout.write(styles.get(result.severity, str)(line))
         if verbosity == 1:
-            self.stdout.write(_summary(results))
+            self.stdout.write(_summary_line(results))
 
 
-def _known_names() -> list[str] | None:
+def _known_job_names() -> list[str] | None:
     try:
         discovery.discover_once()
     except ImportError:
@@ -124,7 +126,7 @@ def _known_names() -> list[str] | None:
     return registry.served_names()
 
 
-def _summary(results: list[Result]) -> str:
+def _summary_line(results: list[CheckResult]) -> str:
     severities = [result.severity for result in results]
     unavailable = [result.check for result in results if result.severity is Severity.UNAVAILABLE]
     errors, warnings = severities.count(Severity.ERROR), severities.count(Severity.WARNING)

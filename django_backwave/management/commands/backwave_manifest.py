@@ -15,7 +15,7 @@ from django_backwave.management.safe_output import EscapingCommand
 if TYPE_CHECKING:
     from django_backwave.management.manifest import Manifest
 
-_WRITE = "manage.py backwave_manifest --write"
+_WRITE_COMMAND = "manage.py backwave_manifest --write"
 
 
 class Command(EscapingCommand):
@@ -43,7 +43,7 @@ class Command(EscapingCommand):
             discover()
         except ImportError as error:
             raise CommandError(str(error)) from error
-        code = manifest.of_code()
+        code = manifest.build_manifest()
         if options["write"] is not None:
             self._write(code, options["write"])
         elif options["check"] is not None:
@@ -56,30 +56,32 @@ class Command(EscapingCommand):
             file.write_text(manifest.dumps(code), encoding="utf-8", newline="\n")
         except OSError as error:
             raise CommandError(f"{file} cannot be written: {error.strerror}.") from error
-        self.stdout.write(f"Wrote {file}: {_jobs(code)}.")
+        self.stdout.write(f"Wrote {file}: {_format_job_count(code)}.")
 
     def _check(self, code: Manifest, file: Path) -> None:
-        committed = _read(file)
+        committed = _read_manifest(file)
         if manifest.is_up_to_date(committed, code):
-            self.stdout.write(f"{file} is up to date: {_jobs(code)}.")
+            self.stdout.write(f"{file} is up to date: {_format_job_count(code)}.")
             return
-        breaches = manifest.breaches(committed, code)
+        breaches = manifest.find_breaking_changes(committed, code)
         for line in breaches:
             self.stderr.write(line)
         if breaches:
             raise CommandError(
-                f"{file} lists jobs that this code breaks. If no stored job is affected, run: {_WRITE} {file}"
+                f"{file} lists jobs that this code breaks. If no stored job is affected, run: {_WRITE_COMMAND} {file}"
             )
-        raise CommandError(f"{file} is out of date, but shows no harm to stored jobs. Run: {_WRITE} {file}")
+        raise CommandError(
+            f"{file} is out of date, but shows no harm to stored jobs. Run: {_WRITE_COMMAND} {file}"
+        )
 
 
-def _read(file: Path) -> Manifest:
+def _read_manifest(file: Path) -> Manifest:
     try:
         saved = file.read_bytes()  # editors add a byte order mark, and PowerShell writes UTF-16
         return manifest.loads(saved.decode(json.detect_encoding(saved)))
     except OSError as error:
         raise CommandError(
-            f"{file} cannot be read: {error.strerror}. To create it, run: {_WRITE} {file}"
+            f"{file} cannot be read: {error.strerror}. To create it, run: {_WRITE_COMMAND} {file}"
         ) from error
     except ValueError as error:
         raise CommandError(
@@ -88,5 +90,5 @@ def _read(file: Path) -> Manifest:
         ) from error
 
 
-def _jobs(code: Manifest) -> str:
+def _format_job_count(code: Manifest) -> str:
     return f"{len(code)} job{'' if len(code) == 1 else 's'}"

@@ -11,14 +11,14 @@ from django_backwave.client import discovery, registry
 from django_backwave.features.logs import store as logs
 from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
-from django_backwave.management.database_check import usable_database
+from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.sharding import ShardedCommand
-from django_backwave.monitoring.doctor_checks.results import counted
+from django_backwave.monitoring.doctor_checks.results import format_count
 from django_backwave.store.database import clock
 from django_backwave.store.maintenance import keep_option, retention
-from django_backwave.store.maintenance.retention import forget_idle, forgettable, prunable
+from django_backwave.store.maintenance.retention import count_prunable, count_prunable_keys, prune_idle_keys
 
-DAY = 24 * 3600.0  # seconds
+SECONDS_PER_DAY = 24 * 3600.0  # seconds
 
 
 class Command(ShardedCommand):
@@ -35,13 +35,13 @@ class Command(ShardedCommand):
         ):
             add(
                 option,
-                type=arguments.days,
+                type=arguments.parse_days,
                 metavar="D",
                 help=f"Delete {states} jobs that ended longer ago. Default: BACKWAVE {setting}.",
             )
         add(
             "--keys-idle-for",
-            type=arguments.days,
+            type=arguments.parse_days,
             metavar="D",
             help="Also delete keys without jobs that have not been used for this many days, even those "
             "that are unique forever. Such a key starts again at generation 1. Default: none.",
@@ -58,46 +58,50 @@ class Command(ShardedCommand):
 
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Delete in batches until nothing old is left."""
-        using = usable_database(options["database"])
+        using = require_usable_database(options["database"])
         if conf.shards() and not options["database"]:
             self.stdout.write(f"Only in {using!r}; --shard all prunes every shard.")
-        queues = arguments.looked_up(arguments.queues(options["queues"], "--queue"), using)
-        keep_done = _age(options["done_days"], "KEEP_DONE")
-        keep_dead = _age(options["dead_days"], "KEEP_DEAD")
+        queues = arguments.resolve_queue_names(
+            arguments.validate_queue_option(options["queues"], "--queue"), using
+        )
+        keep_done = _retention_seconds(options["done_days"], "KEEP_DONE")
+        keep_dead = _retention_seconds(options["dead_days"], "KEEP_DEAD")
         days = options["keys_idle_for"]
-        idle_for = None if days is None else days * DAY
+        idle_for = None if days is None else days * SECONDS_PER_DAY
         discovery.discover_if_possible()
-        keeps = registry.keeps()
+        keeps = registry.keep_seconds_by_name()
         ages: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "spared": list(keeps)}
         if options["dry_run"]:
-            jobs = prunable(**ages, queues=queues, using=using)
-            jobs += keep_option.prunable(keeps, keep_done=keep_done, queues=queues, using=using)
-            keys = forgettable(idle_for=idle_for, queues=queues, using=using)
-            self._tell("Would delete", jobs, "Would forget", keys)
+            jobs = count_prunable(**ages, queues=queues, using=using)
+            jobs += keep_option.count_prunable(keeps, keep_done=keep_done, queues=queues, using=using)
+            keys = count_prunable_keys(idle_for=idle_for, queues=queues, using=using)
+            self._print_counts("Would delete", jobs, "Would forget", keys)
             return 0, {}
-        _in_slices(retention.prune_operations, using=using)  # first, as operations keep their jobs alive
+        _prune_in_batches(
+            retention.prune_operations, using=using
+        )  # first, as operations keep their jobs alive
         now = clock.read(using)  # one timestamp for all batches, or they would delete more than is recorded
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
-            retention.note_early_prune(min(given) * DAY, queues=queues, using=using, now=now)
-        total = _in_slices(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
+            retention.record_early_prune(min(given) * SECONDS_PER_DAY, queues=queues, using=using, now=now)
+        total = _prune_in_batches(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
         total += keep_option.prune(keeps, keep_done=keep_done, queues=queues, using=using)
-        keys = _in_slices(retention.forget, queues=queues, using=using)
+        keys = _prune_in_batches(retention.prune_keys, queues=queues, using=using)
         if idle_for is not None:
-            keys += forget_idle(idle_for, queues=queues, using=using)
+            keys += prune_idle_keys(idle_for, queues=queues, using=using)
         retention.prune_workers(using=using)
         if not queues:
-            _in_slices(inbox.prune, keep=conf.seconds_or_none("KEEP_RECEIVED"), using=using)
+            _prune_in_batches(inbox.prune, keep=conf.seconds_or_none("KEEP_RECEIVED"), using=using)
             events.prune(using=using)
             logs.prune(using=using)
-        self._tell("Deleted", total, "Forgot", keys)
+        self._print_counts("Deleted", total, "Forgot", keys)
         return 0, {}
 
-    def _tell(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:
-        line = f"{deleted} {counted(jobs, 'job')}."
-        self.stdout.write(f"{line} {forgot} {counted(keys, 'key')}." if keys else line)
+    def _print_counts(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:
+        line = f"{deleted} {format_count(jobs, 'job')}."
+        self.stdout.write(f"{line} {forgot} {format_count(keys, 'key')}." if keys else line)
 
 
-def _in_slices(prune: Callable[..., int], **options: Any) -> int:
+def _prune_in_batches(prune: Callable[..., int], **options: Any) -> int:
     """Call ``prune`` until it deletes nothing, and return the total number deleted."""
     total = 0
     while count := prune(**options):
@@ -105,5 +109,5 @@ def _in_slices(prune: Callable[..., int], **options: Any) -> int:
     return total
 
 
-def _age(days: float | None, setting: str) -> float | None:
-    return conf.seconds_or_none(setting) if days is None else days * DAY
+def _retention_seconds(days: float | None, setting: str) -> float | None:
+    return conf.seconds_or_none(setting) if days is None else days * SECONDS_PER_DAY

@@ -8,36 +8,36 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave import conf
-from django_backwave.alerts.poll import look
-from django_backwave.amqp.reads import Stuck, stuck_reason
-from django_backwave.base.durations import duration
-from django_backwave.base.why_messages import reason, visible
+from django_backwave.alerts.poll import poll_alerts
+from django_backwave.amqp.reads import StuckSequence, stuck_reason
+from django_backwave.base.durations import format_duration
+from django_backwave.base.why_messages import build_reason, quote_if_unprintable
 from django_backwave.core.tally import DIFFERENT
-from django_backwave.core.user_input import without_lists
-from django_backwave.features.schedules.reads import MOST_STORED
-from django_backwave.management.arguments import seconds, whole
-from django_backwave.management.database_check import other_databases, usable_database
-from django_backwave.management.exit_codes import AnsweringCommand
+from django_backwave.core.user_input import without_comma_lists
+from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
+from django_backwave.management.arguments import int_parser, seconds_parser
+from django_backwave.management.database_check import other_databases, require_usable_database
+from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.management.sharding import ShardedCommand
-from django_backwave.management.status import numbers
-from django_backwave.models.readable import skipping
+from django_backwave.management.status import collect_status
+from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import Concern, ask_why
-from django_backwave.monitoring.reads.metrics import Bounds, Figures
-from django_backwave.store.reads.pauses import MOST_NAMED
-from django_backwave.store.reads.queues import MOST
+from django_backwave.monitoring.findings import Concern, why_command_hint
+from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from django_backwave.store.reads.pauses import MAX_NAMED
+from django_backwave.store.reads.queues import MAX_COUNT
 
 #: A bound that no count reaches.
-ALL = 10**15
+UNBOUNDED = 10**15
 
 #: The rules that warn without any option. The tables already show dead letters and the lack of workers.
-_WARNED = [name for name in rules.WATCHED if name not in ("given-up", "no-worker")]
+_WARNING_RULES = [name for name in rules.MONITORED_RULES if name not in ("given-up", "no-worker")]
 
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
 
-class Command(AnsweringCommand, ShardedCommand):
+class Command(ExitCodeCommand, ShardedCommand):
     """Prints the overview, and exits with 1 if a given threshold is exceeded."""
 
     help = "Show queues, workers, schedules and what nobody serves. Exits with 1 if a threshold is exceeded."
@@ -46,31 +46,36 @@ class Command(AnsweringCommand, ShardedCommand):
         """Declare the options; all durations are seconds."""
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object.")
-        add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MOST:,}.")
+        add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MAX_COUNT:,}.")
         add("--alert", action="store_true", help='Print nothing, and report changes to BACKWAVE["ALERT"].')
         super().add_arguments(parser)
         add(
             "--max-due-age",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Exit with 1 if a job, a message or a schedule has waited for longer.",
         )
-        add("--max-due", type=whole(0, 10**12), metavar="N", help="Exit with 1 if a queue has more jobs due.")
+        add(
+            "--max-due",
+            type=int_parser(0, 10**12),
+            metavar="N",
+            help="Exit with 1 if a queue has more jobs due.",
+        )
         add(
             "--max-dead",
-            type=whole(0, 10**12),
+            type=int_parser(0, 10**12),
             metavar="N",
             help="Exit with 1 if a queue has more dead letters, or more jobs that wait for such.",
         )
         add(
             "--max-paused",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Exit with 1 if something is paused for longer.",
         )
         add(
             "--max-running",
-            type=seconds(0),
+            type=seconds_parser(0),
             metavar="S",
             help="Exit with 1 if a job has run for longer without a timeout or progress.",
         )
@@ -84,61 +89,70 @@ class Command(AnsweringCommand, ShardedCommand):
         """Print the status, or send alerts. ``--alert`` prints nothing, because cron would mail it."""
         if not options["alert"]:
             super().handle(**options)
-        elif rules.thresholds_of(options) or any(map(options.get, ("json", "exact", "database", "shards"))):
+        elif rules.thresholds_from_options(options) or any(
+            map(options.get, ("json", "exact", "database", "shards"))
+        ):
             raise CommandError("--alert takes no other option: it judges all databases as the overview does.")
         elif not conf.value("ALERT"):
             raise CommandError(
                 '--alert needs BACKWAVE["ALERT"], such as "django_backwave.alerts.mail_admins".'
             )
-        elif not look():
+        elif not poll_alerts():
             raise CommandError("The alert has failed; see action=alert_failed in the log.")
 
-    @skipping()
+    @skipping_unreadable()
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Read one database's status, and compare it with the thresholds."""
-        thresholds, bounds = rules.thresholds_of(options), _bounds(options)
-        metrics = Figures(usable_database(options["database"]), bounds, is_main=True)
-        found, (beyond, others) = numbers(metrics), _verdicts(metrics, thresholds)
-        problems, warnings = _texts(beyond, others)
+        thresholds, bounds = rules.thresholds_from_options(options), _bounds_from_options(options)
+        metrics = Metrics(require_usable_database(options["database"]), bounds, is_main=True)
+        found, (beyond, others) = collect_status(metrics), _find_problems_and_warnings(metrics, thresholds)
+        problems, warnings = _concern_texts(beyond, others)
         # The table counts dead letters without a warning, so always name one of them in the hint.
-        why_hints = [(metrics, partial(_ask_also_about_dead_letters, metrics, [*beyond, *others]))]
+        why_hints = [(metrics, partial(_why_hint_with_dead_letters, metrics, [*beyond, *others]))]
         for using in other_databases(options["database"]):
-            other, unreachable = Figures(using, bounds), ["The database does not answer."]
-            verdicts = other.read(partial(_verdicts, other, thresholds))
-            other_texts = verdicts and _texts(*verdicts)
+            other, unreachable = Metrics(using, bounds), ["The database does not answer."]
+            verdicts = other.read(partial(_find_problems_and_warnings, other, thresholds))
+            other_texts = verdicts and _concern_texts(*verdicts)
             if verdicts and any(verdicts):
-                why_hints.append((other, partial(ask_why, chain(*verdicts), using)))
-            if other_texts is None and not other.absent:
+                why_hints.append((other, partial(why_command_hint, chain(*verdicts), using)))
+            if other_texts is None and not other.lacks_tables:
                 other_texts = (unreachable, []) if thresholds else ([], unreachable)
             for collected, texts in zip((problems, warnings), other_texts or (), strict=False):
                 collected += (f"{using}: {text}" for text in texts)
         if options["shards"]:  # problems go to standard error, which lacks the shard's heading
             problems = [f"{metrics.using}: {text}" for text in problems]
         if not options["json"]:
-            self._name_shard(options["database"])
-            self._show(found, warnings, problems)
+            self._print_shard_notice(options["database"])
+            self._print_status(found, warnings, problems)
             for text in filter(None, (source.read(hint) for source, hint in why_hints)):
                 self.stdout.write(text)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
-    def _name_shard(self, given: str | None) -> None:
+    def _print_shard_notice(self, given: str | None) -> None:
         if conf.shards() and not given:
             self.stdout.write(f"The tables are of {conf.jobs_database()!r}; --shard all shows every shard.")
 
-    def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
-        rows = [[_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]
+    def _print_status(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
+        rows = [[_format_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]
         empty = "No jobs." if found["dead_counted"] else "No unfinished jobs."
-        self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
+        self.stdout.write(_format_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
         if not found["dead_counted"]:
             self.stdout.write(
-                f"More than {MOST:,} jobs are dead letters. Use --exact to count them by queue."
+                f"More than {MAX_COUNT:,} jobs are dead letters. Use --exact to count them by queue."
             )
         self.stdout.write("")
         rows = [
-            [worker["name"], _served(worker), str(worker["concurrency"]), f"{worker['seen_ago']:.0f} s ago"]
+            [
+                worker["name"],
+                _format_served_queues(worker),
+                str(worker["concurrency"]),
+                f"{worker['seen_ago']:.0f} s ago",
+            ]
             for worker in found["workers"]
         ]
-        self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
+        self.stdout.write(
+            _format_table(["worker", "queues", "concurrency", "seen"], rows, build_reason("no-worker").text)
+        )
         parts = (
             _consumer_table(found["consumers"]),
             _lane_table(found["lanes"]),
@@ -153,93 +167,99 @@ class Command(AnsweringCommand, ShardedCommand):
             self.stderr.write(self.style.ERROR(problem))
 
 
-def _bounds(options: dict[str, Any]) -> Bounds:
+def _bounds_from_options(options: dict[str, Any]) -> ReadBounds:
     """Return the bounds for counting. No bound may hide an alarm, and JSON has a count for every queue."""
-    most = ALL if options["exact"] else max(MOST, (options["max_due"] or 0) + 1)
-    dead = ALL if options["json"] or options["max_dead"] is not None else most
-    names = ALL if options["require_served"] or options["exact"] else MOST
-    return Bounds(due=most, later=most, waiting=ALL, dead=dead, names=names)
+    most = UNBOUNDED if options["exact"] else max(MAX_COUNT, (options["max_due"] or 0) + 1)
+    dead = UNBOUNDED if options["json"] or options["max_dead"] is not None else most
+    names = UNBOUNDED if options["require_served"] or options["exact"] else MAX_COUNT
+    return ReadBounds(due=most, later=most, waiting=UNBOUNDED, dead=dead, names=names)
 
 
-def _verdicts(metrics: Figures, thresholds: rules.Thresholds) -> tuple[list[Concern], list[Concern]]:
+def _find_problems_and_warnings(
+    metrics: Metrics, thresholds: rules.Thresholds
+) -> tuple[list[Concern], list[Concern]]:
     """Return the concerns that exceed a threshold, and the warnings. Paused and later jobs count too."""
-    found = list(rules.found(metrics, dict.fromkeys([*rules.asked(thresholds), *_WARNED])))
-    problems = list(rules.beyond(found, thresholds, excuse=False))
+    found = list(
+        rules.find_concerns(
+            metrics, dict.fromkeys([*rules.rules_with_threshold(thresholds), *_WARNING_RULES])
+        )
+    )
+    problems = list(rules.exceeding_thresholds(found, thresholds, excuse=False))
     problem_ids = {id(each) for each in problems}
     others = [each for each in found if id(each) not in problem_ids and _is_warning(each)]
-    return _worst(problems), others
+    return _keep_oldest_late_job(problems), others
 
 
-def _ask_also_about_dead_letters(metrics: Figures, shown: list[Concern]) -> str:
+def _why_hint_with_dead_letters(metrics: Metrics, shown: list[Concern]) -> str:
     """Return the ``backwave_why`` hint, preceded by a line for each queue's dead letters not yet shown."""
     texts = {each.text for each in shown}
-    unexplained = (each for each in rules.found(metrics, ["given-up"]) if each.text not in texts)
-    dead = list(islice(unexplained, max(0, MOST_NAMED - len(shown))))
-    return "\n".join([*(each.text for each in dead), ask_why([*shown, *dead])])
+    unexplained = (each for each in rules.find_concerns(metrics, ["given-up"]) if each.text not in texts)
+    dead = list(islice(unexplained, max(0, MAX_NAMED - len(shown))))
+    return "\n".join([*(each.text for each in dead), why_command_hint([*shown, *dead])])
 
 
-def _texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], list[str]]:
-    return _once(each.problem for each in problems), _once(each.text for each in others)
+def _concern_texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], list[str]]:
+    return _deduplicate(each.problem for each in problems), _deduplicate(each.text for each in others)
 
 
 def _is_warning(concern: Concern) -> bool:
     """Whether to warn of a concern. The status warns of a pause or a missing worker without any delay."""
-    return concern.rule in _WARNED and (
-        concern.word == "unserved" or rules.needs_attention(concern, {"max_paused": rules.ANY})
+    return concern.rule in _WARNING_RULES and (
+        concern.word == "unserved" or rules.needs_attention(concern, {"max_paused": rules.ALWAYS_EXCEEDED})
     )
 
 
-def _worst(concerns: list[Concern]) -> list[Concern]:
+def _keep_oldest_late_job(concerns: list[Concern]) -> list[Concern]:
     """Drop the concern about a queue's oldest job if the queue has an even older paused job."""
     older = {each.queue for each in concerns if each.rule == "late" and each.excused}
     return [each for each in concerns if each.rule != "late" or each.excused or each.queue not in older]
 
 
-def _once(texts: Iterator[str]) -> list[str]:
+def _deduplicate(texts: Iterator[str]) -> list[str]:
     return list(dict.fromkeys(texts))
 
 
 def _message_lines(found: dict[str, Any]) -> Iterator[str]:
     if found["oldest_age"] is not None:
-        yield f"The oldest unsent message has waited for {duration(found['oldest_age'])}."
+        yield f"The oldest unsent message has waited for {format_duration(found['oldest_age'])}."
     if count := found["in_sequences"]:
-        yield f"Messages in sequences: {count:,}{'+' * (count >= MOST)}."
+        yield f"Messages in sequences: {count:,}{'+' * (count >= MAX_COUNT)}."
     if found["link_away_for"] is not None:
-        yield reason("link-away", seconds=found["link_away_for"]).text
-    yield from (stuck_reason(Stuck(**each)).text for each in found["stuck"])
+        yield build_reason("link-away", seconds=found["link_away_for"]).text
+    yield from (stuck_reason(StuckSequence(**each)).text for each in found["stuck"])
     for name, errors in found["dead_lettered"].items():
-        counts = ", ".join(f"{count:,} {visible(error)}" for error, count in errors.items())
-        yield f"Dead-lettered of {visible(name)}: {counts}."
+        counts = ", ".join(f"{count:,} {quote_if_unprintable(error)}" for error, count in errors.items())
+        yield f"Dead-lettered of {quote_if_unprintable(name)}: {counts}."
     for queue, copies in found["copies"].items():
         total, different = sum(copies.values()), copies[DIFFERENT]
-        yield f"Duplicates skipped in {visible(queue)}: {total:,}, with different content: {different:,}."
+        yield f"Duplicates skipped in {quote_if_unprintable(queue)}: {total:,}, with different content: {different:,}."
 
 
 def _consumer_table(consumers: list[dict[str, Any]]) -> str:
     rows = [
         [
-            visible(each["name"]),
-            ", ".join(map(visible, each["queues"])) or "none",
+            quote_if_unprintable(each["name"]),
+            ", ".join(map(quote_if_unprintable, each["queues"])) or "none",
             f"{each['seen_ago']:.0f} s ago",
         ]
         for each in consumers
     ]
-    return _table(["consumer", "broker queues", "seen"], rows, "")
+    return _format_table(["consumer", "broker queues", "seen"], rows, "")
 
 
 def _schedule_table(schedules: list[dict[str, Any]]) -> str:
     rows = [
         [
-            visible(each["name"]),
+            quote_if_unprintable(each["name"]),
             each["source"] + (", overridden" if each["overridden"] else ""),
-            visible(each["rule"]),
+            quote_if_unprintable(each["rule"]),
             *(f"{at:%Y-%m-%d %H:%M:%S}" if at else "-" for at in (each["last_at"], each["next_at"])),
             each["condition"],
         ]
         for each in schedules
     ]
-    table = _table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
-    if sum(each["source"] == "stored" for each in schedules) >= MOST_STORED:
+    table = _format_table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
+    if sum(each["source"] == "stored" for each in schedules) >= MAX_LISTED_SCHEDULES:
         table += (
             "\nThese are the stored schedules that are in trouble or come due first. The admin lists all."
         )
@@ -249,26 +269,28 @@ def _schedule_table(schedules: list[dict[str, Any]]) -> str:
 def _lane_table(lanes: list[dict[str, Any]]) -> str:
     rows = [
         [
-            visible(each["lane"].removesuffix("/")),
-            visible(each["queue"]),
+            quote_if_unprintable(each["lane"].removesuffix("/")),
+            quote_if_unprintable(each["queue"]),
             str(each["waiting"]),
-            visible(each["limit"] or "-"),
+            quote_if_unprintable(each["limit"] or "-"),
             "-" if each["at_once"] is None else f"{each['running']} of {each['at_once']}",
-            f"{each['starts']} in {duration(each['per'])}" if each["starts"] else "-",
+            f"{each['starts']} in {format_duration(each['per'])}" if each["starts"] else "-",
             f"{each['closed_until']:%Y-%m-%d %H:%M:%S}" if each["closed_until"] else "-",
         ]
         for each in lanes
     ]
-    return _table(["lane", "queue", "waiting", "limit", "running", "rate", "closed until (UTC)"], rows, "")
+    return _format_table(
+        ["lane", "queue", "waiting", "limit", "running", "rate", "closed until (UTC)"], rows, ""
+    )
 
 
-def _served(worker: dict[str, Any]) -> str:
+def _format_served_queues(worker: dict[str, Any]) -> str:
     if worker["excluded_queues"]:
-        return f"all except {', '.join(without_lists(worker['excluded_queues']))}"
-    return "all" if worker["queues"] is None else ", ".join(without_lists(worker["queues"]))
+        return f"all except {', '.join(without_comma_lists(worker['excluded_queues']))}"
+    return "all" if worker["queues"] is None else ", ".join(without_comma_lists(worker["queues"]))
 
 
-def _cell(queue: dict[str, Any], column: str) -> str:
+def _format_cell(queue: dict[str, Any], column: str) -> str:
     value = queue[column]
     if column in queue["at_least"]:
         return f"{value}+"
@@ -276,10 +298,10 @@ def _cell(queue: dict[str, Any], column: str) -> str:
         return f"{value:.1f} s"
     if value is None:
         return "-" if column == "oldest_due_age" else "?"
-    return visible(str(value))
+    return quote_if_unprintable(str(value))
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> str:
+def _format_table(head: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> str:
     if not rows:
         return empty
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]

@@ -10,14 +10,14 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
-from django_backwave.base.why_messages import visible
-from django_backwave.management.database_check import usable_database
-from django_backwave.management.exit_codes import AnsweringCommand
+from django_backwave.base.why_messages import quote_if_unprintable
+from django_backwave.management.database_check import require_usable_database
+from django_backwave.management.exit_codes import ExitCodeCommand
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer
 
 
-class Command(AnsweringCommand):
+class Command(ExitCodeCommand):
     """Prints the reasons with their remedies."""
 
     help = "Say why a job does not run, and what to do. Exits with 1 if somebody has to act."
@@ -40,7 +40,9 @@ class Command(AnsweringCommand):
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         except (DatabaseError, ConnectionDoesNotExist):
-            usable_database(using)  # for a clearer error; not earlier, as it would wait for a locked table
+            require_usable_database(
+                using
+            )  # for a clearer error; not earlier, as it would wait for a locked table
             raise
         self.stdout.write(_json(answer) if options["json"] else _text(answer))
         if answer.act:
@@ -57,7 +59,7 @@ def _json(answer: Answer | ScheduleAnswer) -> str:
 def _text(answer: Answer | ScheduleAnswer) -> str:
     lines = []
     if isinstance(answer, Answer) and answer.state is not None:
-        lines.append(f"{visible(answer.name or '')}: {answer.state.label}")
+        lines.append(f"{quote_if_unprintable(answer.name or '')}: {answer.state.label}")
     for number, reason in enumerate(answer.reasons):
         lines.append(f"Also: {reason.text}" if number else reason.text)
         if reason.remedy:

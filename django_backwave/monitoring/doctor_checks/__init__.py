@@ -6,6 +6,6 @@ The checks are in ``rows`` (single jobs and their history), ``limits``, ``steps`
 ``monitoring/doctor.py`` adds the checks for stuck work.
 """
 
-from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity
+from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity
 
-__all__ = ["Limits", "Result", "Severity"]
+__all__ = ["CheckLimits", "CheckResult", "Severity"]

@@ -3,17 +3,17 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import listed
-from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
+from django_backwave.base.why_messages import join_first_names
+from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
 from django_backwave.monitoring.reads import limits as reads
 from django_backwave.store.database import clock
 
 
-def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
+def check_lanes(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:
     """Report the limits that have more running jobs than they now allow. Checks only the longest lanes."""
-    lanes = reads.waiting(using=using)[: limits.rows]
+    lanes = reads.waiting_lanes(using=using)[: limits.rows]
     found = reads.gates_of_lanes(lanes, clock.read(using, now), using=using)
     gates = [gate for lane_gates in found for gate in lane_gates.values() if gate]
     if full := sorted({gate.row.key for gate in gates if gate.held > (gate.numbers.at_once or gate.held)}):
-        text = f"{counted(len(full), 'limit')} with more running than is allowed now: {listed(full)}."
-        yield Result(check="full-lanes", severity=Severity.NOTE, text=text)
+        text = f"{format_count(len(full), 'limit')} with more running than is allowed now: {join_first_names(full)}."
+        yield CheckResult(check="full-lanes", severity=Severity.NOTE, text=text)

@@ -15,7 +15,7 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Result:
+class CheckResult:
     """The result of one check. ``text`` is one line, and ``remedy`` optionally says what to do."""
 
     check: str
@@ -25,7 +25,7 @@ class Result:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class CheckLimits:
     """How many rows the checks read, and the thresholds at which they report. Durations are in seconds."""
 
     rows: int = 1000  # sampled jobs per state
@@ -51,7 +51,7 @@ class Unavailable(Exception):
         self.remedy = remedy
 
 
-def counted(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
+def format_count(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
     """Format a count, as in ``1 job`` or ``3 jobs``. Above ``most`` it gives ``at least 1,000 jobs``."""
     word = one if number == 1 else many or f"{one}s"
     return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"

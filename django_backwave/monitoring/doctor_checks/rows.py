@@ -17,23 +17,23 @@ from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q, QuerySet
 
-from django_backwave.base.why_messages import listed
+from django_backwave.base.why_messages import join_first_names
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
-from django_backwave.models.fields import by_instant
-from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
+from django_backwave.models.fields import timestamp_order
+from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
 from django_backwave.store.common import quarantine
 from django_backwave.store.reads import lookups
 
 #: The number of jobs whose history is read per statement.
-SLICE = 500
+BATCH_SIZE = 500
 
 #: The maximum number of (queue, priority) pairs from which ready jobs are sampled.
-MOST_TRACKS = 900
+MAX_QUEUE_PRIORITY_PAIRS = 900
 
 
-class Row(NamedTuple):
+class JobRow(NamedTuple):
     """The columns of a job that the rules need."""
 
     pk: UUID
@@ -50,13 +50,13 @@ class Row(NamedTuple):
     cancel_requested_at: datetime | None
 
     @property
-    def moved_by(self) -> tuple[int, int, int]:
+    def history_version(self) -> tuple[int, int, int]:
         """Values that change whenever the job's history does."""
         return self.state, self.attempt, self.failures
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class AttemptSummary:
     """A summary of a job's attempts. ``last`` is the outcome recorded for the job's current attempt."""
 
     rows: int = 0
@@ -67,50 +67,52 @@ class History:
     last: str | None = None
 
     @property
-    def most_failures(self) -> int:
+    def max_failures(self) -> int:
         """The highest possible number of failures. Each attempt that is no longer stored may have failed."""
         dropped = self.lowest - 1 if self.rows >= KEPT_ATTEMPTS else 0
         return self.failed + dropped
 
 
-def ready_rows(limits: Limits, *, using: str) -> list[Row]:
+def sample_ready_rows(limits: CheckLimits, *, using: str) -> list[JobRow]:
     """Return the first ready jobs of each queue and priority, in the order in which they come due."""
-    tracks = lookups.ready_tracks(limit=MOST_TRACKS, using=using)
+    tracks = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
     share = max(1, limits.rows // max(1, len(tracks)))
     ready = Job.objects.using(using).filter(state=JobState.READY.value)
-    found: list[Row] = []
+    found: list[JobRow] = []
     for queue, priority in tracks:
-        found += _read(
-            ready.filter(queue=queue, priority=priority).order_by(by_instant("due_at"), "pk")[:share]
+        found += _read_rows(
+            ready.filter(queue=queue, priority=priority).order_by(timestamp_order("due_at"), "pk")[:share]
         )
     return found
 
 
-def running_rows(limits: Limits, *, using: str) -> list[Row]:
+def sample_running_rows(limits: CheckLimits, *, using: str) -> list[JobRow]:
     """Return the running jobs whose leases end first."""
-    return _read(Lease.objects.using(using).order_by(by_instant("lease_expires_at"))[: limits.rows])
+    return _read_rows(Lease.objects.using(using).order_by(timestamp_order("lease_expires_at"))[: limits.rows])
 
 
-def finished_rows(state: JobState, limits: Limits, *, using: str) -> list[Row]:
+def sample_finished_rows(state: JobState, limits: CheckLimits, *, using: str) -> list[JobRow]:
     """Return the jobs of a terminal state that have no finish time, and then those that ended last."""
     jobs = Job.objects.using(using).filter(state=state.value)
     # The ORDER BY forces the index. Ready jobs have no finish time either, and would mislead the planner.
-    undated = _read(jobs.filter(finished_at=None).order_by(by_instant("finished_at"))[: limits.rows])
-    dated = jobs.filter(finished_at__isnull=False).order_by(by_instant("finished_at", descending=True))
-    return undated + _read(dated[: limits.rows - len(undated)])
+    undated = _read_rows(
+        jobs.filter(finished_at=None).order_by(timestamp_order("finished_at"))[: limits.rows]
+    )
+    dated = jobs.filter(finished_at__isnull=False).order_by(timestamp_order("finished_at", descending=True))
+    return undated + _read_rows(dated[: limits.rows - len(undated)])
 
 
-def _read(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[Row]:
-    return list(map(Row._make, jobs.values_list(*Row._fields)))
+def _read_rows(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[JobRow]:
+    return list(map(JobRow._make, jobs.values_list(*JobRow._fields)))
 
 
-def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
+def check_readable(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report unfinished jobs whose rows no worker can read."""
-    found = quarantine.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
+    found = quarantine.find_unreadable(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
-        number = counted(len(found), "job", most=limits.rows)
+        number = format_count(len(found), "job", most=limits.rows)
         columns = sorted({field.name for row in found for field in row.texts})
-        yield Result(
+        yield CheckResult(
             check="unreadable-rows",
             severity=Severity.ERROR,
             text=f"{number} with values that cannot be read, in {', '.join(columns)}.",
@@ -121,7 +123,7 @@ def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
 
 # Rules that need only the job's row. Each is a check id, a description, a remedy and a test for a violation.
 
-_RULES: tuple[tuple[str, str, str, Callable[[Row], bool]], ...] = (
+_ROW_RULES: tuple[tuple[str, str, str, Callable[[JobRow], bool]], ...] = (
     (
         "running-without-lease",
         "running without a lease, a worker or an attempt",
@@ -152,23 +154,23 @@ _RULES: tuple[tuple[str, str, str, Callable[[Row], bool]], ...] = (
 )
 
 #: The ids of these checks.
-ROW_CHECKS = tuple(check for check, *_ in _RULES)
+ROW_CHECKS = tuple(check for check, *_ in _ROW_RULES)
 
 
-def check_rows(rows: list[Row]) -> Iterator[Result]:
+def check_rows(rows: list[JobRow]) -> Iterator[CheckResult]:
     """Check each row against the rules that need no history."""
-    for check, what, remedy, broken in _RULES:
-        yield from _told(check, what, remedy, [row for row in rows if broken(row)])
+    for check, what, remedy, broken in _ROW_RULES:
+        yield from _report_violations(check, what, remedy, [row for row in rows if broken(row)])
 
 
 # Rules that compare the job's row with its attempts.
 
-_HISTORY_RULES: tuple[tuple[str, str, str, Callable[[Row, History], bool]], ...] = (
+_HISTORY_RULES: tuple[tuple[str, str, str, Callable[[JobRow, AttemptSummary], bool]], ...] = (
     (
         "failures",
         "with more failures than their history allows",
         "Other code has changed failures, or deleted attempts. Requeue the job to begin at 0.",
-        lambda row, history: row.failures > history.most_failures,
+        lambda row, history: row.failures > history.max_failures,
     ),
     (
         "attempt-numbers",
@@ -181,50 +183,50 @@ _HISTORY_RULES: tuple[tuple[str, str, str, Callable[[Row, History], bool]], ...]
         "outcomes",
         "whose state and recorded outcome contradict each other",
         "State and outcome commit together. Find out what else writes these tables.",
-        lambda row, history: _contradicts(JobState(row.state), history),
+        lambda row, history: _state_contradicts_history(JobState(row.state), history),
     ),
 )
 
 #: The ids of these checks.
 HISTORY_CHECKS = tuple(check for check, *_ in _HISTORY_RULES)
 
-_FAILURES = {outcome.value for outcome in FAILURES}
+_FAILURE_OUTCOMES = {outcome.value for outcome in FAILURES}
 
 
-def _contradicts(state: JobState, history: History) -> bool:
+def _state_contradicts_history(state: JobState, history: AttemptSummary) -> bool:
     if state is JobState.RUNNING:
         return history.last is not None or history.succeeded > 0
     if state is JobState.SUCCEEDED:
         return history.last != AttemptOutcome.SUCCEEDED or history.succeeded != 1
     if state is JobState.DEAD_LETTERED:
-        return history.last not in _FAILURES or history.succeeded > 0
+        return history.last not in _FAILURE_OUTCOMES or history.succeeded > 0
     return history.succeeded > 0
 
 
-def check_history(rows: list[Row], *, using: str) -> Iterator[Result]:
+def check_history(rows: list[JobRow], *, using: str) -> Iterator[CheckResult]:
     """Check that each row is consistent with its attempts."""
-    broken: dict[str, list[Row]] = {check: [] for check, *_ in _HISTORY_RULES}
-    for batch in batched(rows, SLICE):
-        suspects = _suspects(batch, using)
-        unchanged = _unmoved({row for found in suspects.values() for row in found}, using)
+    broken: dict[str, list[JobRow]] = {check: [] for check, *_ in _HISTORY_RULES}
+    for batch in batched(rows, BATCH_SIZE):
+        suspects = _find_suspect_rows(batch, using)
+        unchanged = _find_unchanged_ids({row for found in suspects.values() for row in found}, using)
         for check, found in suspects.items():
             broken[check] += [row for row in found if row.pk in unchanged]
     for check, what, remedy, _ in _HISTORY_RULES:
-        yield from _told(check, what, remedy, broken[check])
+        yield from _report_violations(check, what, remedy, broken[check])
 
 
-def _suspects(rows: tuple[Row, ...], using: str) -> dict[str, list[Row]]:
-    histories = _histories([row.pk for row in rows], using)
-    known = [(row, histories.get(row.pk, History())) for row in rows]
+def _find_suspect_rows(rows: tuple[JobRow, ...], using: str) -> dict[str, list[JobRow]]:
+    histories = _summarize_attempts([row.pk for row in rows], using)
+    known = [(row, histories.get(row.pk, AttemptSummary())) for row in rows]
     return {
         check: [row for row, history in known if broken(row, history)]
         for check, _, _, broken in _HISTORY_RULES
     }
 
 
-def _histories(job_ids: list[UUID], using: str) -> dict[UUID, History]:
+def _summarize_attempts(job_ids: list[UUID], using: str) -> dict[UUID, AttemptSummary]:
     attempts = Attempt.objects.using(using).filter(job_id__in=job_ids)
-    failed = Q(outcome__in=_FAILURES)
+    failed = Q(outcome__in=_FAILURE_OUTCOMES)
     last = dict(attempts.filter(number=F("job__attempt")).values_list("job_id", "outcome"))
     groups = (
         attempts.order_by()
@@ -238,7 +240,7 @@ def _histories(job_ids: list[UUID], using: str) -> dict[UUID, History]:
         )
     )
     return {
-        group["job_id"]: History(
+        group["job_id"]: AttemptSummary(
             rows=group["rows"],
             lowest=group["lowest"],
             highest=group["highest"],
@@ -250,21 +252,23 @@ def _histories(job_ids: list[UUID], using: str) -> dict[UUID, History]:
     }
 
 
-def _unmoved(suspects: set[Row], using: str) -> set[UUID]:
+def _find_unchanged_ids(suspects: set[JobRow], using: str) -> set[UUID]:
     jobs = Job.objects.using(using).filter(pk__in=[row.pk for row in suspects])
-    now = {row.pk: row for row in _read(jobs)} if suspects else {}
-    return {row.pk for row in suspects if row.pk in now and now[row.pk].moved_by == row.moved_by}
+    now = {row.pk: row for row in _read_rows(jobs)} if suspects else {}
+    return {
+        row.pk for row in suspects if row.pk in now and now[row.pk].history_version == row.history_version
+    }
 
 
-def _told(check: str, what: str, remedy: str, rows: list[Row]) -> Iterator[Result]:
+def _report_violations(check: str, what: str, remedy: str, rows: list[JobRow]) -> Iterator[CheckResult]:
     if rows:
-        yield Result(
+        yield CheckResult(
             check=check,
             severity=Severity.ERROR,
-            text=f"{counted(len(rows), 'job')} {what}: {_ids(rows)}.",
+            text=f"{format_count(len(rows), 'job')} {what}: {_format_ids(rows)}.",
             remedy=remedy,
         )
 
 
-def _ids(rows: Iterable[Row]) -> str:
-    return listed([str(row.pk) for row in rows])
+def _format_ids(rows: Iterable[JobRow]) -> str:
+    return join_first_names([str(row.pk) for row in rows])

@@ -8,24 +8,30 @@ from django.db import connections
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
+from django_backwave.monitoring.doctor_checks.results import (
+    CheckLimits,
+    CheckResult,
+    Severity,
+    Unavailable,
+    format_count,
+)
 from django_backwave.monitoring.reads import why
-from django_backwave.monitoring.reads.locks import write_lock_lasts
+from django_backwave.monitoring.reads.locks import is_write_lock_held_for
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.open_transactions import needs_commit
 
-_READ_ALL_STATS = "The check needs the role pg_read_all_stats."
+_STATS_ROLE_REMEDY = "The check needs the role pg_read_all_stats."
 
 #: Seconds that may pass before autovacuum processes the table.
-_VACUUMED_WITHIN = 300.0
+_AUTOVACUUM_DELAY_SECONDS = 300.0
 
 #: The number of dead rows that one job usually leaves at most.
-_DEAD_PER_JOB = 4
+_DEAD_ROWS_PER_JOB = 4
 
-_DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
+_DEAD_ROWS_SQL = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
 # Prepared transactions have no session. An unprivileged user can't see the times of other users' sessions.
-_TRANSACTIONS = """
+_POSTGRES_TRANSACTIONS_SQL = """
     SELECT extract(epoch FROM clock_timestamp() - min(began))::float8, count(*) FILTER (WHERE hidden)
       FROM (SELECT xact_start AS began, xact_start IS NULL AND state IS NULL AS hidden
               FROM pg_stat_activity
@@ -36,15 +42,17 @@ _TRANSACTIONS = """
 """
 
 # ``trx_started`` is in the server's time zone, regardless of this session's time zone.
-_INNODB_TRANSACTIONS = """
+_INNODB_TRANSACTIONS_SQL = """
     SELECT max(timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')))
       FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> connection_id()
 """
-_INNODB_HISTORY = "SELECT count FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
-_MARIADB_HISTORY = "SHOW GLOBAL STATUS LIKE 'Innodb_history_list_length'"
+_INNODB_HISTORY_SQL = (
+    "SELECT count FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
+)
+_MARIADB_HISTORY_SQL = "SHOW GLOBAL STATUS LIKE 'Innodb_history_list_length'"
 
 # Backups and logical subscribers stream too, but are never promoted. An unprivileged user sees no state.
-_STANDBYS = """
+_STANDBYS_SQL = """
     SELECT count(*) FILTER (WHERE sync_state IN ('async', 'potential') AND state <> 'backup'),
            count(*) FILTER (WHERE sync_state IS NULL)
       FROM pg_stat_replication
@@ -52,23 +60,23 @@ _STANDBYS = """
 """
 
 
-def check_dead_rows(limits: Limits, *, using: str) -> Iterator[Result]:
+def check_dead_rows(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report a jobs' table that is not vacuumed, or an InnoDB history that is not purged."""
     vendor = connections[using].vendor
     if vendor == "postgresql":
-        yield from _dead_tuples(limits, using)
+        yield from _check_dead_tuples(limits, using)
     elif vendor == "mysql":
-        yield from _undo_history(limits, using)
+        yield from _check_undo_history(limits, using)
     else:
         raise Unavailable("SQLite keeps no dead rows")
 
 
-def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
+def _check_dead_tuples(limits: CheckLimits, using: str) -> Iterator[CheckResult]:
     table = connections[using].ops.quote_name(Job._meta.db_table)
-    dead, live = _row(using, _DEAD_ROWS, [table]) or (0, 0)
+    dead, live = _fetch_row(using, _DEAD_ROWS_SQL, [table]) or (0, 0)
     share = dead / max(1, dead + live)
-    if dead >= limits.dead_rows and share > limits.dead_share and not _are_fresh(dead, using):
-        yield Result(
+    if dead >= limits.dead_rows and share > limits.dead_share and not _are_dead_rows_recent(dead, using):
+        yield CheckResult(
             check="dead-rows",
             severity=Severity.WARNING,
             text=f"{share:.0%} of the jobs' table are dead rows ({dead:,} of {dead + live:,}).",
@@ -77,21 +85,24 @@ def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
         )
 
 
-def _are_fresh(dead: int, using: str) -> bool:
+def _are_dead_rows_recent(dead: int, using: str) -> bool:
     """Whether recently succeeded jobs account for the dead rows, as they do after a large batch."""
-    since, needed = clock.after(clock.read(using), -_VACUUMED_WITHIN), dead // _DEAD_PER_JOB
+    since, needed = (
+        clock.add_seconds(clock.read(using), -_AUTOVACUUM_DELAY_SECONDS),
+        dead // _DEAD_ROWS_PER_JOB,
+    )
     lately = Job.objects.using(using).filter(state=JobState.SUCCEEDED.value, finished_at__gt=since)
     return lately[needed:].exists()
 
 
-def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
+def _check_undo_history(limits: CheckLimits, using: str) -> Iterator[CheckResult]:
     is_mariadb = getattr(connections[using], "mysql_is_mariadb", False)
-    row = _row(using, _MARIADB_HISTORY if is_mariadb else _INNODB_HISTORY)
+    row = _fetch_row(using, _MARIADB_HISTORY_SQL if is_mariadb else _INNODB_HISTORY_SQL)
     if row is None:
         raise Unavailable("the server does not count InnoDB's history list")
     length = int(row[-1])
     if length > limits.history_length:
-        yield Result(
+        yield CheckResult(
             check="dead-rows",
             severity=Severity.WARNING,
             text=f"InnoDB's history list is {length:,} records long.",
@@ -99,42 +110,48 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
         )
 
 
-def check_transactions(limits: Limits, *, using: str, now: datetime | None = None) -> Iterator[Result]:
+def check_open_transactions(
+    limits: CheckLimits, *, using: str, now: datetime | None = None
+) -> Iterator[CheckResult]:
     """Report a transaction that has been open for so long that dead rows accumulate."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
-        yield from _write_lock(limits.timeout, using, now)
+        yield from _check_write_lock(limits.timeout, using, now)
         return
-    row = _row(using, _TRANSACTIONS if vendor == "postgresql" else _INNODB_TRANSACTIONS)
+    row = _fetch_row(
+        using, _POSTGRES_TRANSACTIONS_SQL if vendor == "postgresql" else _INNODB_TRANSACTIONS_SQL
+    )
     oldest, *hidden = row or (None,)
     if oldest is not None and oldest > limits.transaction_age:
-        yield Result(
+        yield CheckResult(
             check="open-transactions",
             severity=Severity.WARNING,
             text=f"A transaction has been open for {oldest:,.0f} s.",
             remedy="End it: while it lasts no dead row is removed, and claims slow down.",
         )
     elif any(hidden):
-        raise Unavailable(f"{counted(hidden[0], 'session')} of other users cannot be seen", _READ_ALL_STATS)
+        raise Unavailable(
+            f"{format_count(hidden[0], 'session')} of other users cannot be seen", _STATS_ROLE_REMEDY
+        )
 
 
-def _write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[Result]:
+def _check_write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[CheckResult]:
     if needs_commit(connections[using]):
         raise Unavailable("SQLite's write lock cannot be tried inside a transaction")
-    if write_lock_lasts(seconds, using=using):
-        lock = why.write_lock(seconds, now, using=using)
+    if is_write_lock_held_for(seconds, using=using):
+        lock = why.write_lock_reason(seconds, now, using=using)
         severity = Severity.WARNING if lock.act else Severity.NOTE
-        yield Result(check="open-transactions", severity=severity, text=lock.text, remedy=lock.remedy)
+        yield CheckResult(check="open-transactions", severity=severity, text=lock.text, remedy=lock.remedy)
 
 
-def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
+def check_clock(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report a host whose clock differs from the database's."""
     if connections[using].vendor == "sqlite":
         raise Unavailable("SQLite has no clock but this host's")
-    off = clock.ahead(using)
+    off = clock.host_clock_skew(using)
     side = "ahead of" if off > 0 else "behind"
     if abs(off) > limits.clock:
-        yield Result(
+        yield CheckResult(
             check="clock",
             severity=Severity.WARNING,
             text=f"This host's clock is {abs(off):,.1f} s {side} the database's.",
@@ -142,13 +159,13 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
         )
 
 
-def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
+def check_notify_queue(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report a NOTIFY queue that is filling up. Querying its size also frees what all listeners have read."""
-    if connections[using].vendor != "postgresql" or not notify.enabled():
+    if connections[using].vendor != "postgresql" or not notify.is_enabled():
         return
     share = notify.queue_usage(using)
     if share >= limits.notify_share:
-        yield Result(
+        yield CheckResult(
             check="notify-queue",
             severity=Severity.WARNING,
             text=f"The server's NOTIFY queue is {share:.0%} full. When it is full, enqueues cannot commit.",
@@ -157,25 +174,25 @@ def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
         )
 
 
-def check_standbys(*, using: str) -> Iterator[Result]:
+def check_standbys(*, using: str) -> Iterator[CheckResult]:
     """Report standbys that may lack the latest commits when they are promoted."""
     vendor = connections[using].vendor
     if vendor == "mysql":
         raise Unavailable("only PostgreSQL is asked for its standbys")
-    behind, hidden = (_row(using, _STANDBYS) if vendor == "postgresql" else None) or (0, 0)
+    behind, hidden = (_fetch_row(using, _STANDBYS_SQL) if vendor == "postgresql" else None) or (0, 0)
     if behind:
-        yield Result(
+        yield CheckResult(
             check="standbys",
             severity=Severity.NOTE,
-            text=f"{counted(behind, 'standby streams', 'standbys stream')} asynchronously: a failover may"
+            text=f"{format_count(behind, 'standby streams', 'standbys stream')} asynchronously: a failover may"
             " lose the latest jobs, and run finished ones again.",
             remedy="If that must not happen, promote only a standby in synchronous_standby_names.",
         )
     elif hidden:
-        raise Unavailable(f"the state of {counted(hidden, 'standby')} is hidden", _READ_ALL_STATS)
+        raise Unavailable(f"the state of {format_count(hidden, 'standby')} is hidden", _STATS_ROLE_REMEDY)
 
 
-def _row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:
+def _fetch_row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:
     with connections[using].cursor() as cursor:
         cursor.execute(sql, params)
         row: tuple[Any, ...] | None = cursor.fetchone()

@@ -4,21 +4,27 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django_backwave.base.why_messages import WORDINGS, listed
+from django_backwave.base.why_messages import WORDINGS, join_first_names
 from django_backwave.models import Worker
-from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
-from django_backwave.monitoring.doctor_checks.rows import Row
+from django_backwave.monitoring.doctor_checks.results import (
+    CheckLimits,
+    CheckResult,
+    Severity,
+    Unavailable,
+    format_count,
+)
+from django_backwave.monitoring.doctor_checks.rows import JobRow
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
-from django_backwave.store.reads.lookups import SILENCE
+from django_backwave.store.reads.lookups import MAX_SILENCE_SECONDS
 
 #: The maximum number of silent workers that are counted.
-MOST = 100
+MAX_SILENT_WORKERS = 100
 
 
-def check_names(
-    rows: list[Row], known: Collection[str] | None, *, using: str, now: datetime | None
-) -> Iterator[Result]:
+def check_unknown_names(
+    rows: list[JobRow], known: Collection[str] | None, *, using: str, now: datetime | None
+) -> Iterator[CheckResult]:
     """Report jobs, ready or running, whose names neither this code nor a live worker knows."""
     if known is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
@@ -27,40 +33,40 @@ def check_names(
     unknown = Counter(row.name for row in rows if row.name not in served)
     if unknown:
         names = [f"{name} ({count:,})" for name, count in unknown.most_common()]
-        yield Result(
+        yield CheckResult(
             check="unknown-names",
             severity=Severity.WARNING,
-            text=f"{counted(len(unknown), 'job name')} that neither this code nor a live worker defines, "
-            f"in {unknown.total():,} of {counted(len(rows), 'job')} checked: {listed(names)}.",
+            text=f"{format_count(len(unknown), 'job name')} that neither this code nor a live worker defines, "
+            f"in {unknown.total():,} of {format_count(len(rows), 'job')} checked: {join_first_names(names)}.",
             remedy=str(WORDINGS["name-unknown"].remedy),
         )
 
 
-def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
+def check_silent_workers(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:
     """Report workers that recently stopped reporting without a clean exit."""
     at = clock.read(using, now)
-    lately = (clock.after(at, -limits.silent_age), clock.after(at, -SILENCE))
+    lately = (clock.add_seconds(at, -limits.silent_age), clock.add_seconds(at, -MAX_SILENCE_SECONDS))
     rows = Worker.objects.using(using).filter(seen_at__range=lately).order_by("-seen_at")
-    names = list(rows.values_list("name", flat=True)[: MOST + 1])
+    names = list(rows.values_list("name", flat=True)[: MAX_SILENT_WORKERS + 1])
     if names:
-        yield Result(
+        yield CheckResult(
             check="silent-workers",
             severity=Severity.WARNING,
-            text=f"{counted(len(names), 'worker', most=MOST)} not seen for more than {SILENCE:g} s: "
-            f"{listed(names)}.",
+            text=f"{format_count(len(names), 'worker', most=MAX_SILENT_WORKERS)} not seen for more than {MAX_SILENCE_SECONDS:g} s: "
+            f"{join_first_names(names)}.",
             remedy="Find out why they died or can't reach the database. This warning disappears after an "
             "hour.",
         )
 
 
-def check_pooler(*, using: str, now: datetime | None) -> Iterator[Result]:
+def check_pooler(*, using: str, now: datetime | None) -> Iterator[CheckResult]:
     """Advise a direct connection for the workers that connect through a pooler such as PgBouncer."""
     pooled = [each for each in lookups.live_workers(using=using, now=now) if each.is_pooled]
     if pooled:
-        yield Result(
+        yield CheckResult(
             check="pooler",
             severity=Severity.NOTE,
-            text=f"A connection pooler is in front of {counted(len(pooled), 'worker')}, such as "
+            text=f"A connection pooler is in front of {format_count(len(pooled), 'worker')}, such as "
             f"{pooled[0].name}. In transaction mode, jobs that wait for a frozen worker's locks can fill the "
             "pool, and then no worker behind it can free them.",
             remedy="Start the workers with --database and a second alias that connects directly to the same "

@@ -14,16 +14,16 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
-from django_backwave.models.readable import Readable, require, trusting_first
+from django_backwave.models.readable import Readable, read_optimistically, require_readable
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import lookups
-from django_backwave.store.reads.queues import MOST, Number
+from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
 #: The maximum number of statements that ``sample_names`` runs.
-MOST_SAMPLES = 50
+MAX_SAMPLE_STATEMENTS = 50
 
 
 class Backlog(NamedTuple):
@@ -34,32 +34,32 @@ class Backlog(NamedTuple):
     that wait for a failed job.
     """
 
-    due: Number = Number()
-    later: Number = Number()
-    soon: Number = Number()
-    limited: Number = Number()
-    after: Number = Number()
-    held: Number = Number()
+    due: BoundedCount = BoundedCount()
+    later: BoundedCount = BoundedCount()
+    soon: BoundedCount = BoundedCount()
+    limited: BoundedCount = BoundedCount()
+    after: BoundedCount = BoundedCount()
+    held: BoundedCount = BoundedCount()
 
 
-class Counts(NamedTuple):
+class QueueCounts(NamedTuple):
     """Job counts per queue. ``more`` means that counting stopped at its bound, so any queue may have more."""
 
     by_queue: Counter[str]
     more: bool = False
 
-    def of(self, queue: str) -> Number:
+    def for_queue(self, queue: str) -> BoundedCount:
         """Return the count for one queue."""
-        return Number(value=self.by_queue[queue], more=self.more)
+        return BoundedCount(value=self.by_queue[queue], more=self.more)
 
 
-def by_queue(jobs: Readable[Job], most: int) -> Counts:
+def count_by_queue(jobs: Readable[Job], most: int) -> QueueCounts:
     """Count the first ``most`` jobs per queue, with a GROUP BY in the database."""
-    counts = Counter[str](dict(_grouped(jobs, ["queue"], most + 1)))
-    return Counts(counts, counts.total() > most)
+    counts = Counter[str](dict(_count_grouped(jobs, ["queue"], most + 1)))
+    return QueueCounts(counts, counts.total() > most)
 
 
-def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
+def _count_grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
     """Return the values of these columns among the first jobs, each with its count, ordered by queue."""
     first, listed = jobs.values(*columns)[:most], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
@@ -70,28 +70,28 @@ def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
         return list(cursor.fetchall())
 
 
-def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
+def read_queue_heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     """Map each queue with ready jobs to the seconds since its first job came due, and to its priorities."""
     if not is_postgres(using):
-        return trusting_first(partial(_grouped_heads, ready_jobs(using), at))
+        return read_optimistically(partial(_read_heads_by_group, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
-    for queue, priority in lookups.ready_tracks(limit=MOST, using=using):
+    for queue, priority in lookups.ready_queue_priorities(limit=MAX_COUNT, using=using):
         priorities[queue].append(priority)
     waits = scan(None, using=using, now=at).due
     return {queue: (-due_in, priorities[queue]) for queue, due_in in waits.items() if priorities[queue]}
 
 
-def _grouped_heads(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
+def _read_heads_by_group(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
     """Read the heads with one GROUP BY. MySQL skips through the index for it; SQLite reads only the index."""
     found: dict[str, tuple[float, list[int]]] = {}
     for queue, priority, first in jobs.values_list("queue", "priority").annotate(Min("due_at")):
-        require(isinstance(queue, str) and isinstance(priority, int))
+        require_readable(isinstance(queue, str) and isinstance(priority, int))
         age, priorities = found.get(queue, (-math.inf, []))
         found[queue] = max(age, seconds_between(first, at)), [*priorities, priority]
     return found
 
 
-def counted(
+def count_ready_jobs(
     queue: str, priorities: Sequence[int], at: datetime, *, most_due: int, most_later: int, using: str
 ) -> Backlog:
     """Count a queue's ready jobs in one statement, with one index range for each priority."""
@@ -113,17 +113,17 @@ def counted(
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT {', '.join(count(*each) for each in bounds.items())}",
-            {"queue": queue, "at": stored(at), "soon": stored(clock.after(at, 3600))},
+            {"queue": queue, "at": stored(at), "soon": stored(clock.add_seconds(at, 3600))},
         )
         found = zip(cursor.fetchone(), bounds.values(), strict=True)
-    return Backlog(*(Number(value=min(number, most), more=number > most) for number, most in found))
+    return Backlog(*(BoundedCount(value=min(number, most), more=number > most) for number, most in found))
 
 
-def names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
+def sample_names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
     """Yield (queue, name) for the first ``size`` jobs of each queue. ``jobs`` must be in index order."""
     rest = jobs
-    for _ in range(MOST_SAMPLES):
-        rows = _grouped(rest, ["queue", "name"], size)
+    for _ in range(MAX_SAMPLE_STATEMENTS):
+        rows = _count_grouped(rest, ["queue", "name"], size)
         yield from ((queue, name) for queue, name, _ in rows)
         if sum(count for *_, count in rows) < size:
             return

@@ -6,7 +6,7 @@ from django.db import connections
 from django.db.models import Model
 
 
-def empty(models: Sequence[type[Model]], *, using: str) -> set[type[Model]]:
+def find_empty_models(models: Sequence[type[Model]], *, using: str) -> set[type[Model]]:
     """Return the models without a row."""
     tables = (connections[using].ops.quote_name(each._meta.db_table) for each in models)
     with connections[using].cursor() as cursor:

@@ -13,7 +13,7 @@ from django.db.models import OuterRef, QuerySet, Subquery
 
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.core.latches import BLOCKING, BY_HAND, ORDER
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Latch
@@ -32,40 +32,40 @@ class KeyWait(NamedTuple):
 
     def reason(self) -> Reason:
         """Return the reason for this wait. It omits the key, because keys contain argument values."""
-        return reason("behind-key", name=self.name, job=str(self.older_id), seconds=self.age)
+        return build_reason("behind-key", name=self.name, job=str(self.older_id), seconds=self.age)
 
 
-def find(running: Iterable[UUID], at: datetime, *, most_parents: int, using: str) -> list[KeyWait]:
+def find_waits(running: Iterable[UUID], at: datetime, *, most_parents: int, using: str) -> list[KeyWait]:
     """Return the waits behind these running jobs, and behind the oldest jobs that have children."""
     # A job with children keeps its retries, so its replacement also waits between its attempts.
     parents = Job.objects.using(using).filter(latching=BLOCKING).order_by("pk").values_list("pk", flat=True)
     older_ids = {*running, *parents[:most_parents]}
     return [
         wait
-        for batch in batched(older_ids, queries.BATCH)
-        for wait in _waits(_order_marks(using).filter(parent_id__in=batch), at, using)
+        for batch in batched(older_ids, queries.BATCH_SIZE)
+        for wait in _waits_from_latches(_order_latches(using).filter(parent_id__in=batch), at, using)
     ]
 
 
-def of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
+def waits_of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
     """Return the waits of one job."""
-    return _waits(_order_marks(using).filter(child_id=job_id), at, using)
+    return _waits_from_latches(_order_latches(using).filter(child_id=job_id), at, using)
 
 
-def _order_marks(using: str) -> QuerySet[Latch]:
+def _order_latches(using: str) -> QuerySet[Latch]:
     """Return the latches that order two generations of a key. See ``store/latches/generation_order.py``."""
     return Latch.objects.using(using).filter(ended_as=BY_HAND, if_failed=ORDER)
 
 
-def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
-    shut = queries.shut(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
+def _waits_from_latches(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
+    shut = queries.shut_latches(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
     holding: Any = marks.alias(
         shut=Subquery(shut.values("pk")[:1]),
-        older_state=queries.column_of("parent_id"),
-        state=queries.column_of("child_id"),
+        older_state=queries.job_column("parent_id"),
+        state=queries.job_column("child_id"),
     ).filter(shut__isnull=False, older_state__in=UNFINISHED, state__in=UNFINISHED)
-    holding = holding.annotate(older_start=queries.column_of("parent_id", "started_at"))
-    pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: queries.BATCH])
+    holding = holding.annotate(older_start=queries.job_column("parent_id", "started_at"))
+    pairs = list(holding.values_list("child_id", "parent_id", "older_start")[: queries.BATCH_SIZE])
     if not pairs:
         return []
     jobs = _due_replacements([job_id for job_id, _, _ in pairs], at, using)
@@ -83,7 +83,9 @@ def _waits(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
 
 def _due_replacements(job_ids: Sequence[UUID], at: datetime, using: str) -> dict[UUID, Job]:
     # Filter in Python: in the query, these conditions could make the planner scan all waiting jobs.
-    jobs = queries.jobs(job_ids, using).only("queue", "name", "key", "enqueued_at", "due_at", "expires_at")
+    jobs = queries.jobs_by_id(job_ids, using).only(
+        "queue", "name", "key", "enqueued_at", "due_at", "expires_at"
+    )
     return {
         job.pk: job
         for job in jobs

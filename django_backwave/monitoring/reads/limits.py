@@ -9,19 +9,19 @@ from typing import Any
 
 from django.db.models import Count, QuerySet
 
-from django_backwave.base.why_messages import reason
-from django_backwave.core.limits import Gate, Head, lane_of, limit_of, tenant_of
+from django_backwave.base.why_messages import build_reason
+from django_backwave.core.limits import Gate, LaneHead, lane_of, limit_of, tenant_of
 from django_backwave.core.states import RUNNING
 from django_backwave.models import Job, Limit, Place
-from django_backwave.models.readable import is_unreadable
+from django_backwave.models.readable import is_unreadable_error
 from django_backwave.reasons import Reason
-from django_backwave.store.common.pending_jobs import in_lane, waiting_jobs
+from django_backwave.store.common.pending_jobs import jobs_in_lane, waiting_jobs
 from django_backwave.store.database import clock
-from django_backwave.store.engines import engine
+from django_backwave.store.engines import get_engine
 from django_backwave.store.portable.lanes import read_gates
 
 #: The maximum number of jobs that are counted ahead of a job in its lane.
-MOST_AHEAD = 1000
+MAX_COUNTED_AHEAD = 1000
 
 #: A job's gates by limit name. The value is None if no worker has declared the limit.
 type Gates = dict[str, Gate | None]
@@ -42,19 +42,19 @@ class LaneStatus:
     closed_until: datetime | None = None
 
 
-def rules(*, using: str) -> QuerySet[Limit]:
+def limit_rows(*, using: str) -> QuerySet[Limit]:
     """Return the rows of the limits themselves, without the rows of their tenants."""
     return Limit.objects.using(using).readable().exclude(pk__contains="/").order_by("pk")
 
 
-def waiting(*, using: str) -> list[tuple[str, str, int]]:
+def waiting_lanes(*, using: str) -> list[tuple[str, str, int]]:
     """Return (lane, queue, waiting jobs) for each lane, the longest first. Scans the index of lanes once."""
     jobs = waiting_jobs(using).filter(lane__gt="").only("queue", "lane").readable()
     rows = jobs.order_by().values_list("queue", "lane").annotate(count=Count("*"))
     return sorted(((lane, queue, count) for queue, lane, count in rows), key=lambda row: (-row[2], row))
 
 
-def gates(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate]:
+def gates_by_lane(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate]:
     """Return the gates of the lanes whose limits have rows."""
     found: dict[str, Gate] = {}
     for batch in batched(lanes, 500):
@@ -79,7 +79,7 @@ def gates_of_jobs(
     for lane, name in jobs:
         names = sorted(declared.get(name, [limit_of(lane)]), key=lambda each: each != limit_of(lane))
         routes[lane, name] = [lane_of(each, tenant_of(lane)) for each in names]
-    found = gates({each for route in routes.values() for each in route}, at, using=using)
+    found = gates_by_lane({each for route in routes.values() for each in route}, at, using=using)
     return {job: {limit_of(each): found.get(each) for each in route} for job, route in routes.items()}
 
 
@@ -91,7 +91,7 @@ def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using
     names = {
         (head.lane, queue): head.name
         for queue, queue_lanes in by_queue.items()
-        for head in heads(queue, queue_lanes, at, using=using)
+        for head in read_lane_heads(queue, queue_lanes, at, using=using)
     }
     jobs = [(lane, names.get((lane, queue), "")) for lane, queue, _ in lanes]
     found = gates_of_jobs(jobs, at, using=using) if jobs else {}
@@ -103,7 +103,7 @@ def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, s
 
     The first job of a limit's longest lane represents all lanes of that limit in the same queue.
     """
-    lanes, found = waiting(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
+    lanes, found = waiting_lanes(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
     longest = {(limit_of(lane), queue): (lane, queue, count) for lane, queue, count in reversed(lanes)}
     passed = dict(zip(longest, gates_of_lanes(list(longest.values()), at, using=using), strict=True))
     for lane, queue, count in lanes:
@@ -112,27 +112,27 @@ def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, s
     return dict(found)
 
 
-def heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[Head]:
+def read_lane_heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[LaneHead]:
     """Return the next job of each lane that has one."""
     try:
-        return engine(using).read_heads(queue, lanes, {}, using=using, now=at) if lanes else []
+        return get_engine(using).read_heads(queue, lanes, {}, using=using, now=at) if lanes else []
     except Exception as error:  # this is raw SQL, so unreadable rows aren't skipped automatically
-        if not is_unreadable(error):
+        if not is_unreadable_error(error):
             raise
         return []
 
 
-def tightest(gates: Iterable[Gate | None]) -> Gate | None:
+def tightest_gate(gates: Iterable[Gate | None]) -> Gate | None:
     """Return the first gate that has no room for a job, or else the first gate."""
     return min(filter(None, gates), key=lambda gate: gate.room(1), default=None)
 
 
-def statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
+def lane_statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
     """Return the status of each lane, with its gate's numbers. ``lanes`` come from ``waiting_lanes``."""
     result = []
     for (lane, queue, count), lane_gates in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
         values: dict[str, Any] = {}
-        if gate := tightest(lane_gates.values()):
+        if gate := tightest_gate(lane_gates.values()):
             values = gate.numbers._asdict() | {"limit": limit_of(gate.row.key)}
             values["running"] = None if gate.numbers.at_once is None else gate.held
             values["closed_until"] = gate.row.closed_until if gate.closed_for > 0 else None
@@ -140,36 +140,36 @@ def statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> 
     return result
 
 
-def held(*, using: str) -> QuerySet[Place]:
+def held_places(*, using: str) -> QuerySet[Place]:
     """Return the places that jobs hold, the longest held first."""
     places = Place.objects.using(using).alias(state=Place.holder_state())
     return places.filter(state=RUNNING).order_by("fence")
 
 
-def why_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
+def why_gate_is_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
     """Yield the reason why a gate lets no job start, regardless of who holds its places."""
     if gate is None:
-        yield reason("limit-unknown", limit=limit)
+        yield build_reason("limit-unknown", limit=limit)
     elif gate.numbers.at_once == 0:
-        yield reason("limit-stopped", limit=gate.name)
+        yield build_reason("limit-stopped", limit=gate.name)
     elif gate.opens_in:
-        slowed, until = gate.closed_for > 0, clock.after(gate.at, gate.opens_in)
+        slowed, until = gate.closed_for > 0, clock.add_seconds(gate.at, gate.opens_in)
         wording = "limit-closed" if slowed else "limit-closed/pace"
-        yield reason(wording, until=until, limit=gate.row.key, slowed=slowed, seconds=gate.opens_in)
+        yield build_reason(wording, until=until, limit=gate.row.key, slowed=slowed, seconds=gate.opens_in)
 
 
 def why_in_lane(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
     """Yield the reasons that name the limits blocking a job, and the number of jobs ahead in its lane."""
     lane = job.lane or ""
     for limit, gate in gates_of_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
-        yield from why_shut(limit, gate)
+        yield from why_gate_is_shut(limit, gate)
         if gate and gate.numbers.at_once and gate.held >= gate.numbers.at_once:
-            for place in held(using=using).filter(gate=gate.row.key)[:1]:
+            for place in held_places(using=using).filter(gate=gate.row.key)[:1]:
                 seconds = max(0.0, at.timestamp() - place.fence / 1e6)
-                yield reason(
+                yield build_reason(
                     "limit-full", limit=gate.row.key, count=gate.held, job=str(place.job_id), seconds=seconds
                 )
-    first = list(in_lane(job.queue, lane, using).values_list("pk", flat=True)[:MOST_AHEAD])
+    first = list(jobs_in_lane(job.queue, lane, using).values_list("pk", flat=True)[:MAX_COUNTED_AHEAD])
     count = first.index(job.pk) if job.pk in first else len(first)
-    wording = {0: "limit-turn/first", MOST_AHEAD: "limit-turn/many"}.get(count, "limit-turn")
-    yield reason(wording, lane=lane.removesuffix("/"), count=count, at_least=count == MOST_AHEAD)
+    wording = {0: "limit-turn/first", MAX_COUNTED_AHEAD: "limit-turn/many"}.get(count, "limit-turn")
+    yield build_reason(wording, lane=lane.removesuffix("/"), count=count, at_least=count == MAX_COUNTED_AHEAD)

@@ -6,22 +6,22 @@ from uuid import UUID
 from django.db import OperationalError, connections
 
 from django_backwave.models import Job
-from django_backwave.store.database.errors import in_doubt, lock_timed_out, took_too_long
+from django_backwave.store.database.errors import is_lock_timeout, is_statement_timeout, may_have_been_applied
 from django_backwave.store.database.locking import (
     has_row_locks,
     is_postgres,
-    lock_wait,
+    limit_lock_wait,
+    lock_rows,
     skip_locked,
-    waiting,
-    writing,
+    write_transaction,
 )
 from django_backwave.store.database.open_transactions import needs_commit
 
 #: A lock held for fewer seconds than this is assumed to be a worker's normal activity.
-BRIEF = 1.0
+MIN_LOCK_SECONDS = 1.0
 
 
-class Holder(NamedTuple):
+class LockHolder(NamedTuple):
     """The transaction that holds a lock. A field is None if the database doesn't reveal it."""
 
     pid: int | None = None
@@ -29,18 +29,18 @@ class Holder(NamedTuple):
     seconds: float | None = None
 
 
-def lock_holder(job_id: UUID, *, using: str) -> Holder | None:
+def find_lock_holder(job_id: UUID, *, using: str) -> LockHolder | None:
     """Return the transaction that keeps workers from locking a job's row, or None."""
     if is_postgres(using):
-        return _postgres(job_id, using)
+        return _postgres_lock_holder(job_id, using)
     # MySQL would keep the trial lock until the caller's transaction ends, and so block the job itself.
     if has_row_locks(using) and not needs_commit(connections[using]):
-        return _mysql(job_id, using)
+        return _mysql_lock_holder(job_id, using)
     return None
 
 
 #: Among other transactions that lock job rows, selects the one in the row's ``xmax``, or else the oldest.
-_SUSPECT = f"""
+_LIKELY_HOLDER_SQL = f"""
     WITH held AS (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())
     SELECT EXISTS (SELECT FROM held own WHERE own.pid = held.pid AND own.transactionid = j.xmax),
            held.pid, NULLIF(a.application_name, ''),
@@ -53,31 +53,31 @@ _SUSPECT = f"""
 """
 
 
-def _postgres(job_id: UUID, using: str) -> Holder | None:
+def _postgres_lock_holder(job_id: UUID, using: str) -> LockHolder | None:
     with connections[using].cursor() as cursor:
-        cursor.execute(_SUSPECT, [job_id])
+        cursor.execute(_LIKELY_HOLDER_SQL, [job_id])
         named, pid, application, seconds = cursor.fetchone() or (False, None, None, 0.0)
-    if seconds is not None and seconds < BRIEF:
+    if seconds is not None and seconds < MIN_LOCK_SECONDS:
         return None
     # Try the lock to be sure: a foreign key's lock stops no claim, and a savepoint hides the lock's holder.
     if skip_locked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
         return None
-    return Holder(pid, application, seconds) if named else Holder()
+    return LockHolder(pid, application, seconds) if named else LockHolder()
 
 
-def _mysql(job_id: UUID, using: str) -> Holder | None:
+def _mysql_lock_holder(job_id: UUID, using: str) -> LockHolder | None:
     try:
-        with writing(using):
-            list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
+        with write_transaction(using):
+            list(lock_rows(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
     except OperationalError as error:
-        if lock_timed_out(error) or took_too_long(error):
-            return Holder()
-        if in_doubt(error):  # any other error means that this user or server is read-only
+        if is_lock_timeout(error) or is_statement_timeout(error):
+            return LockHolder()
+        if may_have_been_applied(error):  # any other error means that this user or server is read-only
             raise
     return None
 
 
-def write_lock_lasts(seconds: float, *, using: str) -> bool:
+def is_write_lock_held_for(seconds: float, *, using: str) -> bool:
     """Whether one transaction holds SQLite's write lock for ``seconds``. False on other databases.
 
     The only way to find out is to try to take the lock. If that succeeds, the lock is released immediately.
@@ -85,12 +85,12 @@ def write_lock_lasts(seconds: float, *, using: str) -> bool:
     connection = connections[using]
     if connection.vendor != "sqlite" or needs_commit(connection):
         return False
-    with lock_wait(seconds, using), connection.cursor() as cursor:
+    with limit_lock_wait(seconds, using), connection.cursor() as cursor:
         before = cursor.execute("PRAGMA data_version").fetchone()
         try:
             cursor.execute("BEGIN IMMEDIATE")
         except OperationalError as error:
             # Another error may mean a read-only file. A new data version means that writers are taking turns.
-            return lock_timed_out(error) and cursor.execute("PRAGMA data_version").fetchone() == before
+            return is_lock_timeout(error) and cursor.execute("PRAGMA data_version").fetchone() == before
         connection.rollback()
     return False

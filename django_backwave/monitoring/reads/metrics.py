@@ -19,15 +19,15 @@ from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
 from django_backwave.client import discovery
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
-from django_backwave.core.outcome import short_class
+from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
 from django_backwave.features.schedules.decide import ScheduleRule
-from django_backwave.features.schedules.reads import Status, Survey
+from django_backwave.features.schedules.reads import Status, StatusReader
 from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
-from django_backwave.models.fields import by_instant
-from django_backwave.models.readable import Readable, is_unreadable, skipping
+from django_backwave.models.fields import timestamp_order
+from django_backwave.models.readable import Readable, is_unreadable_error, skipping_unreadable
 from django_backwave.monitoring.reads import (
     backlog,
     key_waits,
@@ -37,35 +37,40 @@ from django_backwave.monitoring.reads import (
     stuck_children,
     unroutable,
 )
-from django_backwave.monitoring.reads.backlog import Backlog, Counts
+from django_backwave.monitoring.reads.backlog import Backlog, QueueCounts
 from django_backwave.monitoring.reads.key_waits import KeyWait
-from django_backwave.monitoring.reads.lane_waits import Wait
-from django_backwave.monitoring.reads.stalls import Movement
+from django_backwave.monitoring.reads.lane_waits import LaneWait
+from django_backwave.monitoring.reads.stalls import StallDetector
 from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
 from django_backwave.store.database import clock
-from django_backwave.store.database.aliases import address_of
-from django_backwave.store.database.errors import is_of_database, lock_timed_out, one_line, took_too_long
+from django_backwave.store.database.aliases import database_identity
+from django_backwave.store.database.errors import (
+    is_database_error,
+    is_lock_timeout,
+    is_statement_timeout,
+    one_line_message,
+)
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.latches.queries import AFTER_OTHERS
-from django_backwave.store.limits.lanes import queues_with_waiting
-from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.store.latches.queries import WAITS_FOR_OTHER_JOBS
+from django_backwave.store.limits.lanes import queues_with_waiting_jobs
+from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads import lookups, tally
 from django_backwave.store.reads.failures import last_error_path
-from django_backwave.store.reads.queues import MOST, Number, count
+from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount, count_up_to
 
 logger = get_logger("monitoring")
 
 #: Seconds that one statement may take.
-TIME_LIMIT = 2.0
+STATEMENT_TIMEOUT_SECONDS = 2.0
 
 #: The maximum number of rows that are read of dead letters, or from the front of a queue.
-MOST_READ = 1_000
+MAX_ROWS_READ = 1_000
 
 
-class Bounds(NamedTuple):
+class ReadBounds(NamedTuple):
     """The maximum number of rows that each query reads. The defaults suit an admin page."""
 
-    due: int = MOST  # per queue
+    due: int = MAX_COUNT  # per queue
     later: int = 10_000  # per queue
     waiting: int = 10_000  # limited jobs and children per queue; held jobs and running jobs in total
     dead: int = 10_000  # per state
@@ -73,35 +78,44 @@ class Bounds(NamedTuple):
     children: int = 1_000  # children whose latches are checked, and the same number of parents
 
 
-class Figures:
+class Metrics:
     """Reads each metric lazily, on first access. The timeout applies only inside ``read``."""
 
     def __init__(
-        self, using: str, bounds: Bounds | None = None, *, is_main: bool = False, now: datetime | None = None
+        self,
+        using: str,
+        bounds: ReadBounds | None = None,
+        *,
+        is_main: bool = False,
+        now: datetime | None = None,
     ) -> None:
         """With ``is_main``, treat ``using`` as the jobs' database, regardless of the settings."""
-        self.using, self._bounds, self._now = using, bounds or Bounds(), now
-        self.is_main = is_main or using == conf.jobs_database() or bool(shards.known(using))
+        self.using, self._bounds, self._now = using, bounds or ReadBounds(), now
+        self.is_main = is_main or using == conf.jobs_database() or bool(shards.alias_if_sharded(using))
         self._backlogs: dict[str, Backlog] = {}
         self._schedules: list[Status] | None = None
-        self.absent = False  # True for a secondary database without this package's tables
+        self.lacks_tables = False  # True for a secondary database without this package's tables
         self.failed = False
         self.timed_out = False
 
     def read[T](self, reading: Callable[[], T]) -> T | None:
         """Call a function with a statement timeout. Return None if the function could not finish."""
         try:
-            with time_limit(TIME_LIMIT, self.using), skipping():
+            with time_limit(STATEMENT_TIMEOUT_SECONDS, self.using), skipping_unreadable():
                 tables = connections[self.using].introspection.table_names
-                self.absent = not self.is_main and Tally._meta.db_table not in tables()
-                return None if self.absent else reading()
+                self.lacks_tables = not self.is_main and Tally._meta.db_table not in tables()
+                return None if self.lacks_tables else reading()
         except Exception as error:
-            if not (is_of_database(error) or is_unreadable(error)):
+            if not (is_database_error(error) or is_unreadable_error(error)):
                 raise
-            self.failed, self.timed_out = True, took_too_long(error) or lock_timed_out(error)
+            self.failed, self.timed_out = True, is_statement_timeout(error) or is_lock_timeout(error)
             line = "action=figures_unavailable database=%s error=%s: %s"
             logger.warning(
-                line, self.using, type(error).__name__, one_line(error), exc_info=not is_of_database(error)
+                line,
+                self.using,
+                type(error).__name__,
+                one_line_message(error),
+                exc_info=not is_database_error(error),
             )
             return None
 
@@ -112,11 +126,11 @@ class Figures:
 
     def is_database(self, alias: str) -> bool:
         """Whether an alias names this database."""
-        return alias in connections and address_of(alias) == address_of(self.using)
+        return alias in connections and database_identity(alias) == database_identity(self.using)
 
-    def last(self, number: int, span: Span) -> range:
+    def recent_range(self, number: int, span: Span) -> range:
         """Return the last ``number`` minutes or hours, as the range that the tally's queries take."""
-        return tally.steps(span, number, minute_of(self.at))
+        return tally.recent_period(span, number, minute_of(self.at))
 
     # Workers and what they hold.
 
@@ -128,16 +142,16 @@ class Figures:
     @cached_property
     def is_locked(self) -> bool:
         """Whether a transaction is holding SQLite's write lock. If so, this check takes a second."""
-        return locks.write_lock_lasts(locks.BRIEF, using=self.using)
+        return locks.is_write_lock_held_for(locks.MIN_LOCK_SECONDS, using=self.using)
 
     @cached_property
     def leases(self) -> QuerySet[Lease]:
         """The running jobs, in the order of their index."""
         leases: QuerySet[Lease] = Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at")
-        return leases.order_by(by_instant("lease_expires_at"))
+        return leases.order_by(timestamp_order("lease_expires_at"))
 
     @cached_property
-    def holders(self) -> list[Any]:
+    def lease_rows(self) -> list[Any]:
         """The running jobs, with only the few columns that counting needs."""
         columns = ("id", "queue", "worker", "name", "started_at")
         return list(self.leases.only(*columns).values_list(*columns, named=True)[: self._bounds.waiting])
@@ -145,140 +159,159 @@ class Figures:
     @cached_property
     def running(self) -> Counter[str]:
         """The number of leases per queue."""
-        return Counter(each.queue for each in self.holders)
+        return Counter(each.queue for each in self.lease_rows)
 
     @cached_property
-    def held(self) -> Counter[str]:
+    def leases_by_worker(self) -> Counter[str]:
         """The number of leases per worker."""
-        return Counter(each.worker for each in self.holders)
+        return Counter(each.worker for each in self.lease_rows)
 
     def count_leases(self, worker: Worker) -> int:
         """Return how many leases a worker holds, even if ``lease_rows`` was truncated."""
-        is_complete = len(self.holders) < self._bounds.waiting
-        return self.held[worker.name] if is_complete else self.leases.filter(worker=worker.name).count()
+        is_complete = len(self.lease_rows) < self._bounds.waiting
+        return (
+            self.leases_by_worker[worker.name]
+            if is_complete
+            else self.leases.filter(worker=worker.name).count()
+        )
 
     @cached_property
-    def silent(self) -> list[Worker]:
+    def silent_workers(self) -> list[Worker]:
         """The workers that hold leases and haven't been seen recently."""
         rows = lookups.workers_named(
-            self.held.keys() - {each.name for each in self.workers}, using=self.using
+            self.leases_by_worker.keys() - {each.name for each in self.workers}, using=self.using
         )
-        return [each for each in rows.values() if seconds_between(each.seen_at, self.at) >= lookups.SILENCE]
+        return [
+            each
+            for each in rows.values()
+            if seconds_between(each.seen_at, self.at) >= lookups.MAX_SILENCE_SECONDS
+        ]
 
-    def without_workers(self, queues: Iterable[str]) -> list[str]:
+    def queues_without_workers(self, queues: Iterable[str]) -> list[str]:
         """Return those of ``queues`` that no live worker serves, sorted."""
         return sorted(queue for queue in queues if not any(each.serves(queue) for each in self.workers))
 
-    def busy(self, worker: Worker) -> int:
+    def busy_slots(self, worker: Worker) -> int:
         """Return the number of a worker's busy slots. The worker may have claimed more jobs than that."""
-        return worker.concurrency - worker.free_slots(self.held[worker.name])
+        return worker.concurrency - worker.free_slots(self.leases_by_worker[worker.name])
 
     @property
     def slots(self) -> tuple[int, int]:
         """The number of busy slots, and the total number of slots, of the live workers."""
-        return sum(map(self.busy, self.workers)), sum(each.concurrency for each in self.workers)
+        return sum(map(self.busy_slots, self.workers)), sum(each.concurrency for each in self.workers)
 
-    def running_longest(self, most: int) -> list[Lease]:
+    def longest_running_jobs(self, most: int) -> list[Lease]:
         """Return the jobs whose handlers started first."""
         started = self.leases.exclude(started_at=None).order_by("started_at")
         return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:most])
 
     @cached_property
-    def movement(self) -> Movement:
+    def movement(self) -> StallDetector:
         """Tells whether queues and running jobs are making progress."""
-        return Movement(self.at, self.using)
+        return StallDetector(self.at, self.using)
 
     # Queues.
 
     @cached_property
     def paused(self) -> Pauses:
         """The paused queues and job names."""
-        return pauses(names_of=discovery.names_of, using=self.using)
+        return read_pauses(names_of=discovery.name_and_aliases, using=self.using)
 
     @cached_property
-    def heads(self) -> dict[str, tuple[float, list[int]]]:
+    def queue_heads(self) -> dict[str, tuple[float, list[int]]]:
         """For each queue with ready jobs, the age of its first job and its priorities."""
-        return backlog.heads(self.at, using=self.using)
+        return backlog.read_queue_heads(self.at, using=self.using)
 
     @cached_property
-    def _ages(self) -> dict[str, float | None]:
+    def _unpaused_ready_ages(self) -> dict[str, float | None]:
         due = {
             queue: age
-            for queue, (age, _) in self.heads.items()
+            for queue, (age, _) in self.queue_heads.items()
             if age >= 0 and queue not in self.paused.queues
         }
         return {
-            queue: self._age_past_pauses(queue) if self.paused.names else age for queue, age in due.items()
+            queue: self._oldest_unpaused_age(queue) if self.paused.names else age
+            for queue, age in due.items()
         }
 
-    def _age_past_pauses(self, queue: str) -> float | None:
+    def _oldest_unpaused_age(self, queue: str) -> float | None:
         """Return the age of the queue's oldest due job whose name isn't paused.
 
         The result is negative if no such job is due, and None if the bounded read found only paused jobs.
         """
         found, is_all = [-1.0], True
-        for priority in self.heads[queue][1]:
+        for priority in self.queue_heads[queue][1]:
             jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
-            dues = jobs.order_by(by_instant("due_at")).values_list("due_at", flat=True)
-            end = next(iter(dues[MOST : MOST + 1]), None)
+            dues = jobs.order_by(timestamp_order("due_at")).values_list("due_at", flat=True)
+            end = next(iter(dues[MAX_COUNT : MAX_COUNT + 1]), None)
             first = dues.filter(due_at__lte=end or self.at).exclude(name__in=self.paused.names)[:1]
             found += (seconds_between(due_at, self.at) for due_at in first)
             is_all &= end is None
         return max(found) if is_all or len(found) > 1 else None
 
     @cached_property
-    def ages(self) -> dict[str, float]:
+    def due_ages(self) -> dict[str, float]:
         """The wait of each queue's oldest due job, in seconds, unless a pause or a limit holds it."""
-        ages = {queue: age for queue, age in self._ages.items() if age is not None and age >= 0}
+        ages = {
+            queue: age for queue, age in self._unpaused_ready_ages.items() if age is not None and age >= 0
+        }
         paused = self.paused
         free = (
-            each for each in self.put_off if each.queue not in paused.queues and each.name not in paused.names
+            each
+            for each in self.postponed_jobs
+            if each.queue not in paused.queues and each.name not in paused.names
         )
-        return lane_waits.with_lanes(_with_put_off(ages, free), self.lane_waits)
+        return lane_waits.add_lane_ages(_add_postponed_ages(ages, free), self.lane_waits)
 
     @cached_property
-    def ages_with_paused(self) -> dict[str, float]:
+    def due_ages_with_paused(self) -> dict[str, float]:
         """Like ``due_ages``, but paused ready jobs count too."""
-        ages = {queue: age for queue, (age, _) in self.heads.items() if age >= 0}
-        return lane_waits.with_lanes(_with_put_off(ages, self.put_off), self.lane_waits)
+        ages = {queue: age for queue, (age, _) in self.queue_heads.items() if age >= 0}
+        return lane_waits.add_lane_ages(_add_postponed_ages(ages, self.postponed_jobs), self.lane_waits)
 
     @cached_property
-    def lane_waits(self) -> list[Wait]:
+    def lane_waits(self) -> list[LaneWait]:
         """The longest waits in lanes, for each queue, limit and cause."""
-        return lane_waits.waits(self.at, self.paused, using=self.using) if self.limited_queues else []
+        return (
+            lane_waits.find_longest_waits(self.at, self.paused, using=self.using)
+            if self.limited_queues
+            else []
+        )
 
     @cached_property
-    def handed_back(self) -> list[unroutable.HandedBack]:
+    def handed_back(self) -> list[unroutable.HandedBackJob]:
         """For each queue and name, the jobs that workers have handed back for longest."""
-        return unroutable.longest(self.heads, self.limited_queues, self.at, using=self.using)
+        return unroutable.find_oldest_handed_back(
+            self.queue_heads, self.limited_queues, self.at, using=self.using
+        )
 
     @property
-    def put_off(self) -> list[unroutable.HandedBack]:
+    def postponed_jobs(self) -> list[unroutable.HandedBackJob]:
         """The jobs of ``handed_back`` that count as late. Unroutable jobs have a separate rule."""
         return [each for each in self.handed_back if not each.is_unroutable]
 
     @property
-    def buried(self) -> list[str]:
+    def queues_filled_with_paused(self) -> list[str]:
         """The queues in which the bounded read found only jobs with paused names."""
-        return [queue for queue, age in self._ages.items() if age is None]
+        return [queue for queue, age in self._unpaused_ready_ages.items() if age is None]
 
-    def first_jobs(self, queue: str, *, most: int = MOST_READ, backwards: bool = False) -> list[Any]:
+    def first_jobs(self, queue: str, *, most: int = MAX_ROWS_READ, backwards: bool = False) -> list[Any]:
         """Return the first jobs of each priority of a queue, oldest first."""
         ready = ready_jobs(self.using).filter(queue=queue)
-        ready = ready.order_by(by_instant("due_at", descending=backwards))
+        ready = ready.order_by(timestamp_order("due_at", descending=backwards))
         rows = ready.values_list("id", "name", "due_at", "failures", named=True)
-        _, priorities = self.heads.get(queue, (0, []))
+        _, priorities = self.queue_heads.get(queue, (0, []))
         tracks = (rows.filter(priority=each)[:most] for each in priorities)
         return sorted(chain.from_iterable(tracks), key=lambda job: job.due_at)
 
     @cached_property
-    def limited(self) -> Readable[Job]:
+    def limited_jobs(self) -> Readable[Job]:
         """The jobs that wait under a limit, in the order of their index."""
         return waiting_jobs(self.using).filter(lane__gt="").order_by("queue", "lane")
 
     @cached_property
     def _limited_names(self) -> set[tuple[str, str]]:
-        return set(backlog.names(self.limited, self._bounds.names))
+        return set(backlog.sample_names(self.limited_jobs, self._bounds.names))
 
     @cached_property
     def limited_queues(self) -> set[str]:
@@ -289,18 +322,18 @@ class Figures:
     def waiting_names(self) -> set[tuple[str, str]]:
         """The (queue, name) pairs of the first jobs of each queue."""
         ready = ready_jobs(self.using).order_by("queue", "priority", "due_at")
-        return {*backlog.names(ready, self._bounds.names), *self._limited_names}
+        return {*backlog.sample_names(ready, self._bounds.names), *self._limited_names}
 
     @cached_property
     def _waiting_queues(self) -> set[str]:
         """The queues with jobs that wait in lanes or for other jobs."""
-        return set(queues_with_waiting(self.using))
+        return set(queues_with_waiting_jobs(self.using))
 
     def queues(self, others: Iterable[str]) -> list[str]:
         """Return ``others`` and the queues with unfinished jobs, dead letters or a pause, by lateness."""
         dead = {queue for counts in self.dead.values() for queue in counts.by_queue}
-        known = {*self.heads, *self._waiting_queues, *self.running, *self.paused.queues, *dead, *others}
-        return sorted(known, key=lambda queue: (-(self.ages.get(queue, -1) // 60), queue))
+        known = {*self.queue_heads, *self._waiting_queues, *self.running, *self.paused.queues, *dead, *others}
+        return sorted(known, key=lambda queue: (-(self.due_ages.get(queue, -1) // 60), queue))
 
     def backlogs(self, queues: Iterable[str]) -> dict[str, Backlog]:
         """Count the backlogs of several queues for a page.
@@ -309,61 +342,65 @@ class Figures:
         """
         found, due = {}, 0
         for queue in queues:
-            found[queue] = self._count(queue, MOST if due < MOST else MOST // 10)
+            found[queue] = self._count_backlog(queue, MAX_COUNT if due < MAX_COUNT else MAX_COUNT // 10)
             due += found[queue].due.value
         return found
 
     def backlog(self, queue: str) -> Backlog:
         """Count a queue's waiting jobs."""
         if queue not in self._backlogs:
-            self._backlogs[queue] = self._count(queue, self._bounds.due)
+            self._backlogs[queue] = self._count_backlog(queue, self._bounds.due)
         return self._backlogs[queue]
 
-    def _count(self, queue: str, most_due: int) -> Backlog:
+    def _count_backlog(self, queue: str, most_due: int) -> Backlog:
         found, bounds = Backlog(), self._bounds
-        if queue in self.heads:
-            priorities = self.heads[queue][1]
-            found = backlog.counted(
+        if queue in self.queue_heads:
+            priorities = self.queue_heads[queue][1]
+            found = backlog.count_ready_jobs(
                 queue, priorities, self.at, most_due=most_due, most_later=bounds.later, using=self.using
             )
         if queue in self._waiting_queues:
-            after = count(waiting_jobs(self.using).filter(AFTER_OTHERS, queue=queue), bounds.waiting)
-            limited = count(self.limited.filter(queue=queue), bounds.waiting)
+            after = count_up_to(
+                waiting_jobs(self.using).filter(WAITS_FOR_OTHER_JOBS, queue=queue), bounds.waiting
+            )
+            limited = count_up_to(self.limited_jobs.filter(queue=queue), bounds.waiting)
             found = found._replace(
-                limited=limited, after=after, held=self.held_by_failures.of(queue) if after else Number()
+                limited=limited,
+                after=after,
+                held=self.held_by_failures.for_queue(queue) if after else BoundedCount(),
             )
         return found
 
     # Jobs that wait for other jobs.
 
     @cached_property
-    def held_by_failures(self) -> Counts:
+    def held_by_failures(self) -> QueueCounts:
         """The jobs that wait for a failed parent."""
         if not self._waiting_queues:
-            return Counts(Counter())
-        return stuck_children.held(most=self._bounds.waiting, using=self.using)
+            return QueueCounts(Counter())
+        return stuck_children.count_held_jobs(most=self._bounds.waiting, using=self.using)
 
     @cached_property
-    def forgotten(self) -> stuck_children.Forgotten:
+    def forgotten_children(self) -> stuck_children.ForgottenChildren:
         """The children that wait although no parent holds them."""
         if not self._waiting_queues:
-            return stuck_children.Forgotten([], {})
-        return stuck_children.forgotten(self.at, most=self._bounds.children, using=self.using)
+            return stuck_children.ForgottenChildren([], {})
+        return stuck_children.find_forgotten_children(self.at, most=self._bounds.children, using=self.using)
 
     @cached_property
     def key_waits(self) -> list[KeyWait]:
         """The due replacements that wait for an older job of their key."""
         if not self._waiting_queues:
             return []
-        running = (each.id for each in self.holders)
-        return key_waits.find(running, self.at, most_parents=self._bounds.children, using=self.using)
+        running = (each.id for each in self.lease_rows)
+        return key_waits.find_waits(running, self.at, most_parents=self._bounds.children, using=self.using)
 
     @cached_property
     def sequence_waits(self) -> list[sequences.SequenceWait]:
         """The due jobs that wait for an earlier job of their sequence."""
         if not self._waiting_queues:
             return []
-        return sequences.waits(
+        return sequences.find_waits(
             waiting_jobs(self.using), self.at, most=self._bounds.children, using=self.using
         )
 
@@ -372,7 +409,7 @@ class Figures:
     def schedules(self, declared: Callable[[], Mapping[str, ScheduleRule]]) -> list[Status]:
         """Return the most urgent schedules. ``declared`` returns the rules that this code declares."""
         if self._schedules is None:
-            self._schedules = Survey(declared(), using=self.using, now=self.at).most_urgent()
+            self._schedules = StatusReader(declared(), using=self.using, now=self.at).most_urgent()
         return self._schedules
 
     @cached_property
@@ -381,65 +418,78 @@ class Figures:
         return [] if conf.value("RABBITMQ") is None else lookups.live_consumers(self.at, using=self.using)
 
     @cached_property
-    def undelivered(self) -> messages.Unsent | None:
+    def undelivered(self) -> messages.OldestUnsent | None:
         """The oldest job that this database's outbox has not delivered, unless delivery is paused."""
         is_delivering = (
-            OUTBOX in self.heads and OUTBOX not in self.paused.queues and DELIVER not in self.paused.names
+            OUTBOX in self.queue_heads
+            and OUTBOX not in self.paused.queues
+            and DELIVER not in self.paused.names
         )
         return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if is_delivering else None
 
     @cached_property
-    def unsent(self) -> messages.Unsent | None:
+    def unsent(self) -> messages.OldestUnsent | None:
         """The oldest message that RabbitMQ has not taken, unless messages are paused."""
-        may_have_messages = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
+        may_have_messages = MESSAGES in self.queue_heads or conf.value("RABBITMQ") is not None
         is_paused = MESSAGES in self.paused.queues
-        return messages.oldest(self.at, using=self.using) if may_have_messages and not is_paused else None
+        return (
+            messages.oldest_unsent(self.at, using=self.using) if may_have_messages and not is_paused else None
+        )
 
     # Failures.
 
     @cached_property
-    def failures(self) -> dict[tally.Group, tuple[int, int]]:
+    def failures(self) -> dict[tally.FailureGroup, tuple[int, int]]:
         """Per job name and error: the failures in the last hour, and all attempts of that job name."""
-        return tally.failures(self.last(60, Span.MINUTE), using=self.using)
+        return tally.failures_by_group(self.recent_range(60, Span.MINUTE), using=self.using)
 
     @cached_property
-    def given_up(self) -> dict[tuple[str, str | None], list[UUID]]:
+    def dead_by_error(self) -> dict[tuple[str, str | None], list[UUID]]:
         """The ids of the newest dead letters, by job name and error. The error is None for a quarantine."""
         found = defaultdict(list)
         for state in sorted(GIVEN_UP):
-            jobs = self._ended(state)
-            for job_id, name, path in jobs.values_list("pk", "name", last_error_path())[:MOST_READ]:
-                found[name, None if state is JobState.QUARANTINED else short_class(path or "")].append(job_id)
+            jobs = self._newest_jobs_in_state(state)
+            for job_id, name, path in jobs.values_list("pk", "name", last_error_path())[:MAX_ROWS_READ]:
+                found[name, None if state is JobState.QUARANTINED else short_class_name(path or "")].append(
+                    job_id
+                )
         return dict(found)
 
     @cached_property
-    def more_given_up(self) -> bool:
+    def has_more_dead(self) -> bool:
         """Whether ``dead_by_error`` may be incomplete."""
-        return sum(map(len, self.given_up.values())) >= MOST_READ
+        return sum(map(len, self.dead_by_error.values())) >= MAX_ROWS_READ
 
     @cached_property
-    def dead(self) -> dict[JobState, Counts]:
+    def dead(self) -> dict[JobState, QueueCounts]:
         """The counts per queue of the newest dead-lettered jobs, and of the newest quarantined ones."""
-        return {state: backlog.by_queue(self._ended(state), self._bounds.dead) for state in sorted(GIVEN_UP)}
+        return {
+            state: backlog.count_by_queue(self._newest_jobs_in_state(state), self._bounds.dead)
+            for state in sorted(GIVEN_UP)
+        }
 
-    def dead_in(self, queue: str, state: JobState) -> Number:
+    def dead_count(self, queue: str, state: JobState) -> BoundedCount:
         """Return the count from ``dead`` for one queue and state."""
-        return self.dead[state].of(queue)
+        return self.dead[state].for_queue(queue)
 
-    def last_dead(self, queue: str | None = None) -> UUID | None:
+    def newest_dead_id(self, queue: str | None = None) -> UUID | None:
         """Return the newest dead-lettered job, or else quarantined one, of a queue or of all."""
         for state, counts in self.dead.items():
             # Query only where ``dead`` has found a job, so that this read has the same bound.
             if counts.by_queue.get(queue) if queue is not None else counts.by_queue:
-                jobs = self._ended(state) if queue is None else self._ended(state).filter(queue=queue)
+                jobs = (
+                    self._newest_jobs_in_state(state)
+                    if queue is None
+                    else self._newest_jobs_in_state(state).filter(queue=queue)
+                )
                 return jobs.values_list("pk", flat=True).first()
         return None
 
-    def _ended(self, state: JobState) -> Readable[Job]:
+    def _newest_jobs_in_state(self, state: JobState) -> Readable[Job]:
         return Job.objects.using(self.using).filter(state=state.value).order_by("-finished_at")
 
 
-def _with_put_off(ages: dict[str, float], jobs: Iterable[unroutable.HandedBack]) -> dict[str, float]:
+def _add_postponed_ages(ages: dict[str, float], jobs: Iterable[unroutable.HandedBackJob]) -> dict[str, float]:
     for job in jobs:
         ages[job.queue] = max(job.age, ages.get(job.queue, 0.0))
     return ages

@@ -13,7 +13,7 @@ from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 
 #: Jobs per statement. Each job may have the maximum number of steps, and no index orders steps by time.
-BATCH = 100
+BATCH_SIZE = 100
 
 
 def seconds_since_report(job: Job, at: datetime) -> float:
@@ -26,8 +26,8 @@ def seconds_since_report(job: Job, at: datetime) -> float:
 def seconds_since_step(job_ids: Sequence[UUID], at: datetime, *, using: str) -> dict[UUID, float]:
     """Return the seconds since each job finished its latest step. Jobs that finished none are left out."""
     found: dict[UUID, float] = {}
-    for batch in batched(job_ids, BATCH):
-        finished = marks.of(batch, using).filter(done_at__isnull=False)
+    for batch in batched(job_ids, BATCH_SIZE):
+        finished = marks.step_marks(batch, using).filter(done_at__isnull=False)
         for job_id, done_at in finished.values_list("job_id").annotate(Max("done_at")):
             found[job_id] = seconds_between(done_at, at)
     return found

@@ -22,7 +22,7 @@ from django_backwave.monitoring.reads.jit import without_jit
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
-from django_backwave.store.reads.queues import Number
+from django_backwave.store.reads.queues import BoundedCount
 
 
 class _IndexRange(NamedTuple):
@@ -40,10 +40,10 @@ def due_condition(phase: ReadyPhase, now: datetime) -> Q:
 
 def retry_condition(phase: ReadyPhase) -> Q:
     """Return the part of a phase's condition that no index serves."""
-    return Q() if phase is ReadyPhase.DUE else Q(Exact(_later_phase(), phase.value))
+    return Q() if phase is ReadyPhase.DUE else Q(Exact(_later_phase_expression(), phase.value))
 
 
-def _later_phase() -> Case:
+def _later_phase_expression() -> Case:
     """Return the SQL expression for the phase of a ready job that is not due."""
     last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
     outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
@@ -57,8 +57,8 @@ def _later_phase() -> Case:
     )
 
 
-def _phase(now: datetime) -> Case:
-    return Case(When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)), default=_later_phase())
+def _phase_expression(now: datetime) -> Case:
+    return Case(When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)), default=_later_phase_expression())
 
 
 def phases_of(jobs: Collection[Job], *, using: str, now: datetime | None = None) -> dict[UUID, ReadyPhase]:
@@ -72,11 +72,11 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
         return {}
     # Filter only by primary key: with a condition on the state, SQLite would scan the whole claim index.
     found = Job.objects.using(using).filter(pk__in=ids).order_by()
-    rows = found.values_list("pk", "state", _phase(now or clock.read(using)))
+    rows = found.values_list("pk", "state", _phase_expression(now or clock.read(using)))
     return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}
 
 
-def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyPhase, Number]:
+def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyPhase, BoundedCount]:
     """Count the ready jobs of each phase, or those of them that are in ``limited_to``."""
     now = clock.read(using)
     ranges = _index_ranges(now, is_limited=limited_to is not None, using=using)
@@ -86,9 +86,9 @@ def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyP
         counts[phase] += count
     cut_off = [each for position, each in enumerate(ranges) if examined[position] > each.limit]
     return {
-        phase: Number(
-            value=min(counts[phase], job_list.MOST_COUNTED),
-            more=counts[phase] > job_list.MOST_COUNTED or any(phase in each.phases for each in cut_off),
+        phase: BoundedCount(
+            value=min(counts[phase], job_list.MAX_COUNTED),
+            more=counts[phase] > job_list.MAX_COUNTED or any(phase in each.phases for each in cut_off),
         )
         for phase in ReadyPhase
     }
@@ -96,14 +96,14 @@ def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyP
 
 def _index_ranges(now: datetime, *, is_limited: bool, using: str) -> list[_IndexRange]:
     """Return two ranges per queue and priority, so that one backlog doesn't hide the jobs of another."""
-    tracks = lookups.ready_tracks(limit=job_list.MOST_TRACKS + 1, using=using)
-    if len(tracks) > job_list.MOST_TRACKS:
-        return [_IndexRange(ready_jobs(using).order_by("queue"), job_list.MOST_SEEN, tuple(ReadyPhase))]
+    tracks = lookups.ready_queue_priorities(limit=job_list.MAX_QUEUE_PRIORITY_PAIRS + 1, using=using)
+    if len(tracks) > job_list.MAX_QUEUE_PRIORITY_PAIRS:
+        return [_IndexRange(ready_jobs(using).order_by("queue"), job_list.MAX_SCANNED, tuple(ReadyPhase))]
     ranges = []
     for queue, priority in tracks:
         jobs = ready_jobs(using).filter(queue=queue, priority=priority).order_by("due_at")
-        share = max(job_list.MOST_COUNTED, job_list.MOST_SEEN // len(tracks))
-        most_due = share if is_limited else job_list.MOST_COUNTED
+        share = max(job_list.MAX_COUNTED, job_list.MAX_SCANNED // len(tracks))
+        most_due = share if is_limited else job_list.MAX_COUNTED
         ranges += [
             _IndexRange(jobs.filter(due_at__lte=now), most_due, (ReadyPhase.DUE,)),
             _IndexRange(jobs.filter(due_at__gt=now), share, (ReadyPhase.RETRYING, ReadyPhase.SCHEDULED)),
@@ -120,7 +120,7 @@ def _count_ranges(
     selects, params = [], list[Any]()
     for position, each in enumerate(ranges):
         # A constant lets the database read only the index.
-        phase: Any = Value(each.phases[0].value) if len(each.phases) == 1 else _phase(now)
+        phase: Any = Value(each.phases[0].value) if len(each.phases) == 1 else _phase_expression(now)
         if limited_to is not None:
             visible = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])
             phase = Case(When(IsNull(visible, False), then=phase), default=Value(""))

@@ -13,17 +13,17 @@ from django_backwave.core.limits import Gate
 from django_backwave.core.tally import minute_of
 from django_backwave.models import Lease, Worker
 from django_backwave.monitoring.reads import limits, progress
-from django_backwave.store.common.pending_jobs import priorities, ready_jobs, waiting_jobs
+from django_backwave.store.common.pending_jobs import ready_jobs, ready_priorities, waiting_jobs
 from django_backwave.store.reads import lookups, tally
 
 #: The maximum number of running jobs that are read.
-MOST_RUNS = 10_000
+MAX_RUNNING_JOBS = 10_000
 
 #: A job counts as moving until it has run for this multiple of the mean run time of its job name.
-USUAL = 2.0
+USUAL_RUN_TIME_FACTOR = 2.0
 
 
-class Movement:
+class StallDetector:
     """Tells whether queues, gates and jobs are *moving*, which means making progress.
 
     Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
@@ -34,9 +34,9 @@ class Movement:
 
     def __init__(self, at: datetime, using: str) -> None:
         self._at, self._using = at, using
-        self._ends: dict[float, dict[str, tally.Work]] = {}
+        self._work_by_threshold: dict[float, dict[str, tally.RunStats]] = {}
 
-    def of_queue(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
+    def is_queue_moving(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
         """Whether a queue moves, or only waits its turn under ``--strict``.
 
         Pass ``only_successes`` for a queue whose jobs are postponed repeatedly during an outage.
@@ -45,31 +45,33 @@ class Movement:
             return True
         if work := self._recent_work(queue):
             return bool(work.done) or not only_successes
-        return (not only_successes and self._slots_move(queue)) or self.preferred_to(queue) is not None
+        return (not only_successes and self._are_slots_moving(queue)) or self.queue_preferred_to(
+            queue
+        ) is not None
 
-    def of_gate(self, gate: Gate, queue: str, waited: float) -> bool:
+    def is_gate_moving(self, gate: Gate, queue: str, waited: float) -> bool:
         """Whether the jobs that pass a limit's gate move."""
         most = conf.threshold("max_standstill", queue)
         if waited <= most or any(self._at.timestamp() - each.fence / 1e6 <= most for each in gate.places):
             return True
-        holders = [job_id for job_id in self._holders[gate.row.key] if job_id in self._running]
-        return self._most_move(holders, queue)
+        holders = [job_id for job_id in self._job_ids_by_gate[gate.row.key] if job_id in self._running]
+        return self._are_most_moving(holders, queue)
 
-    def of_job(self, job_id: UUID, queue: str) -> bool:
+    def is_job_moving(self, job_id: UUID, queue: str) -> bool:
         """Whether a running job moves."""
-        return job_id in self._running and self._most_move([job_id], queue)
+        return job_id in self._running and self._are_most_moving([job_id], queue)
 
-    def of_older_job(self, job_id: UUID, queue: str, waited: float) -> bool:
+    def is_blocker_moving(self, job_id: UUID, queue: str, waited: float) -> bool:
         """Whether the earlier job of a key or sequence moves. If it isn't running, other rules cover it."""
-        return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung
+        return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung_job_ids
 
-    def preferred_to(self, queue: str) -> str | None:
+    def queue_preferred_to(self, queue: str) -> str | None:
         """Return a moving queue that ``--strict`` puts first, if all workers of this queue are strict."""
         serving = [worker for worker in self._workers if worker.serves(queue)]
         if not serving or not all(worker.queues_before(queue) for worker in serving):
             return None
-        preferred = (self._preferred_by(worker, queue) for worker in serving)
-        return None if self._are_blocked(serving, queue) else next(filter(None, preferred), None)
+        preferred = (self._queue_preferred_by(worker, queue) for worker in serving)
+        return None if self._are_workers_blocked(serving, queue) else next(filter(None, preferred), None)
 
     @cached_property
     def stalled(self) -> set[UUID]:
@@ -77,38 +79,40 @@ class Movement:
         return {job.pk for job in self._running.values() if self._is_stalled(job.pk, job.queue)}
 
     @cached_property
-    def _hung(self) -> set[UUID]:
+    def _hung_job_ids(self) -> set[UUID]:
         """The stalled jobs without a timeout. A job with a timeout has declared how long it may take."""
         return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
 
-    def _recent_work(self, queue: str) -> tally.Work | None:
+    def _recent_work(self, queue: str) -> tally.RunStats | None:
         """Return the attempts that have ended within the queue's ``max_standstill``, if there are any."""
-        if (most := conf.threshold("max_standstill", queue)) not in self._ends:
+        if (most := conf.threshold("max_standstill", queue)) not in self._work_by_threshold:
             first_minute = int(max(0.0, self._at.timestamp() - most) // 60)
-            self._ends[most] = tally.by_queue(range(first_minute, minute_of(self._at) + 1), using=self._using)
-        return self._ends[most].get(queue)
+            self._work_by_threshold[most] = tally.stats_by_queue(
+                range(first_minute, minute_of(self._at) + 1), using=self._using
+            )
+        return self._work_by_threshold[most].get(queue)
 
-    def _slots_move(self, queue: str) -> bool:
+    def _are_slots_moving(self, queue: str) -> bool:
         """Whether one of a queue's jobs moves, and hung jobs of any queue don't hold most of its slots."""
         own = {job.pk for job in self._running.values() if job.queue == queue}
         if own <= self.stalled:
             return False
         serving = (worker for worker in self._workers if worker.serves(queue))
         holders = own | {job.pk for worker in serving for job in self._running_by_worker[worker.name]}
-        return _is_at_most_half(len(holders & self._hung), len(holders))
+        return _is_at_most_half(len(holders & self._hung_job_ids), len(holders))
 
-    def _preferred_by(self, worker: Worker, queue: str) -> str | None:
+    def _queue_preferred_by(self, worker: Worker, queue: str) -> str | None:
         """Return an earlier queue that moves, and that keeps a strict worker too busy for this one."""
         held = self._running_by_worker[worker.name]
         is_full = not worker.free_slots(len(held))
         for earlier in worker.queues_before(queue):
             fills_slots = is_full and any(job.queue == earlier for job in held)
-            moves = self._recent_work(earlier) or self._slots_move(earlier)
+            moves = self._recent_work(earlier) or self._are_slots_moving(earlier)
             if moves and (fills_slots or self._has_backlog(earlier)):
                 return earlier
         return None
 
-    def _are_blocked(self, workers: Sequence[Worker], queue: str) -> bool:
+    def _are_workers_blocked(self, workers: Sequence[Worker], queue: str) -> bool:
         """Whether strict workers hang, so that an earlier queue moves only because of other workers.
 
         Slow jobs of the earlier queues are part of those queues' work, and count only if no slot is left.
@@ -124,17 +128,17 @@ class Movement:
     def _has_backlog(self, queue: str) -> bool:
         """Whether jobs wait for a slot. Short jobs keep a worker busy without its leases showing it."""
         due = ready_jobs(self._using).filter(queue=queue, due_at__lte=self._at)
-        if any(due.filter(priority=each).exists() for each in priorities(queue, self._using)):
+        if any(due.filter(priority=each).exists() for each in ready_priorities(queue, self._using)):
             return True
         return waiting_jobs(self._using).filter(queue=queue, lane__gt="").exists()
 
-    def _most_move(self, job_ids: Collection[UUID], queue: str) -> bool:
+    def _are_most_moving(self, job_ids: Collection[UUID], queue: str) -> bool:
         stalled = [job_id for job_id in job_ids if self._is_stalled(job_id, queue)]
         hung = [job_id for job_id in stalled if not self._running[job_id].timeout_seconds]
         return len(stalled) < len(job_ids) and _is_at_most_half(len(hung), len(job_ids))
 
     def _is_stalled(self, job_id: UUID, queue: str) -> bool:
-        return self._quiet[job_id] > conf.threshold("max_standstill", queue)
+        return self._seconds_without_progress[job_id] > conf.threshold("max_standstill", queue)
 
     @cached_property
     def _workers(self) -> list[Worker]:
@@ -144,7 +148,7 @@ class Movement:
     def _running(self) -> dict[UUID, Lease]:
         leases = Lease.objects.using(self._using).live(self._at).filter(started_at__isnull=False)
         columns = "name", "queue", "worker", "started_at", "progress", "timeout_seconds"
-        jobs: Iterable[Lease] = leases.only(*columns)[:MOST_RUNS]
+        jobs: Iterable[Lease] = leases.only(*columns)[:MAX_RUNNING_JOBS]
         return {job.pk: job for job in jobs}
 
     @cached_property
@@ -155,14 +159,15 @@ class Movement:
         return found
 
     @cached_property
-    def _quiet(self) -> dict[UUID, float]:
+    def _seconds_without_progress(self) -> dict[UUID, float]:
         """Per running job, the seconds since its last progress, or since it exceeded its usual run time."""
         jobs = self._running.values()
         usual = tally.mean_run_times({job.name for job in jobs}, using=self._using)
         since_step = progress.seconds_since_step(list(self._running), self._at, using=self._using)
         return {
             job.pk: min(
-                seconds_between(job.started_at or self._at, self._at) - USUAL * usual.get(job.name, 0.0),
+                seconds_between(job.started_at or self._at, self._at)
+                - USUAL_RUN_TIME_FACTOR * usual.get(job.name, 0.0),
                 progress.seconds_since_report(job, self._at),
                 since_step.get(job.pk, math.inf),
             )
@@ -170,9 +175,11 @@ class Movement:
         }
 
     @cached_property
-    def _holders(self) -> defaultdict[str, list[UUID]]:
+    def _job_ids_by_gate(self) -> defaultdict[str, list[UUID]]:
         found = defaultdict(list)
-        for gate, job_id in limits.held(using=self._using).values_list("gate", "job_id")[:MOST_RUNS]:
+        for gate, job_id in limits.held_places(using=self._using).values_list("gate", "job_id")[
+            :MAX_RUNNING_JOBS
+        ]:
             if job_id is not None:
                 found[gate].append(job_id)
         return found

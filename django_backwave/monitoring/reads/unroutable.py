@@ -1,6 +1,6 @@
 """Finds the jobs that workers keep handing back, at a cost that does not grow with the number of jobs.
 
-No index has ``first_due_at``. But a hand-back makes a job due within ``UNROUTABLE_CAP`` seconds, so it is
+No index has ``first_due_at``. But a hand-back makes a job due within ``MAX_UNROUTABLE_DELAY`` seconds, so it is
 enough to read a few short ranges of the indexes of ready, limited and running jobs.
 """
 
@@ -14,31 +14,31 @@ from django.db import connections
 from django.db.models.expressions import RawSQL
 
 from django_backwave.base.durations import seconds_between
-from django_backwave.core.policy import UNROUTABLE_CAP
+from django_backwave.core.policy import MAX_UNROUTABLE_DELAY
 from django_backwave.core.states import READY, RUNNING, WAITING
 from django_backwave.models import Job
-from django_backwave.models.fields import InstantField, readable
-from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE
+from django_backwave.models.fields import InstantField, safe_timestamp_sql
+from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE_SECONDS
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock
 
 #: A handed-back job is due within this many seconds, even if it is handed back during the read.
-REACH = UNROUTABLE_CAP + 5.0
+LOOKAHEAD_SECONDS = MAX_UNROUTABLE_DELAY + 5.0
 
 #: The number of rows that all index ranges share, and the maximum for one range.
-ROWS = 20_000
-ROWS_OF_A_RANGE = 5_000
+MAX_ROWS = 20_000
+MAX_ROWS_PER_RANGE = 5_000
 
 #: The maximum number of ranges in total, and per statement. SQLite joins at most 500 with UNION.
-RANGES = 1_000
-RANGES_OF_A_STATEMENT = 200
+MAX_RANGES = 1_000
+MAX_RANGES_PER_STATEMENT = 200
 
 #: The number of pages that are read of a queue's limited jobs, and the rows per page.
-PAGES = 5
-PAGE = 500
+MAX_PAGES = 5
+PAGE_SIZE = 500
 
 
-class HandedBack(NamedTuple):
+class HandedBackJob(NamedTuple):
     """The longest handed-back job of a queue and name. ``age`` is the seconds since it was first due."""
 
     queue: str
@@ -48,7 +48,7 @@ class HandedBack(NamedTuple):
     is_unroutable: bool
 
 
-class _Range(NamedTuple):
+class _IndexRange(NamedTuple):
     """Adjacent rows of an index, as SQL. Without ``most``, the range gets its share of ``MAX_ROWS``."""
 
     index_name: str
@@ -58,67 +58,75 @@ class _Range(NamedTuple):
     most: int | None = None
 
 
-class _Window(NamedTuple):
+class _TimeWindow(NamedTuple):
     """Three timestamps in the database's format: shortly before now, now, and the end of the lookahead."""
 
     lately: Any
     at: Any
     end: Any
 
-    def ranges(self, index: str, where: str, *params: Any) -> Iterator[_Range]:
+    def ranges(self, index: str, where: str, *params: Any) -> Iterator[_IndexRange]:
         """Yield ranges of the jobs that come due next and that came due last. Older jobs count as late."""
-        yield _Range(
+        yield _IndexRange(
             index, f"{where} AND due_at > %s AND due_at <= %s", [*params, self.at, self.end], "due_at"
         )
-        yield _Range(index, f"{where} AND due_at <= %s", [*params, self.at], "due_at DESC")
+        yield _IndexRange(index, f"{where} AND due_at <= %s", [*params, self.at], "due_at DESC")
 
 
-def longest(
+def find_oldest_handed_back(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
-) -> list[HandedBack]:
+) -> list[HandedBackJob]:
     """Return the oldest handed-back job and the oldest unroutable job per queue and name, oldest first.
 
     ``heads`` is the result of ``backlog.read_queue_heads``.
     """
-    timestamps = (clock.after(at, -UNROUTABLE_IN_LANE), at, clock.after(at, REACH))
-    window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
-    running = _Range("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", ROWS_OF_A_RANGE)
-    in_lanes = (each for queue in sorted(limited_queues) for each in _in_lanes(queue, window, using))
-    ranges = list(islice(chain([running], _ready(heads, window), in_lanes), RANGES))
-    share = min(ROWS_OF_A_RANGE, ROWS // len(ranges))
+    timestamps = (
+        clock.add_seconds(at, -UNROUTABLE_IN_LANE_SECONDS),
+        at,
+        clock.add_seconds(at, LOOKAHEAD_SECONDS),
+    )
+    window = _TimeWindow(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
+    running = _IndexRange("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", MAX_ROWS_PER_RANGE)
+    in_lanes = (each for queue in sorted(limited_queues) for each in _lane_ranges(queue, window, using))
+    ranges = list(islice(chain([running], _ready_ranges(heads, window), in_lanes), MAX_RANGES))
+    share = min(MAX_ROWS_PER_RANGE, MAX_ROWS // len(ranges))
     found = [
-        HandedBack(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
-        for batch in batched(ranges, RANGES_OF_A_STATEMENT)
-        for queue, name, due, since, job_id in _read(batch, share, window, using)
+        HandedBackJob(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
+        for batch in batched(ranges, MAX_RANGES_PER_STATEMENT)
+        for queue, name, due, since, job_id in _read_ranges(batch, share, window, using)
     ]
-    oldest = dict[tuple[str, str, bool], HandedBack]()
+    oldest = dict[tuple[str, str, bool], HandedBackJob]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
         oldest.setdefault((each.queue, each.name, each.is_unroutable), each)
     return list(oldest.values())
 
 
-def _ready(heads: Mapping[str, tuple[float, list[int]]], window: _Window) -> Iterator[_Range]:
+def _ready_ranges(heads: Mapping[str, tuple[float, list[int]]], window: _TimeWindow) -> Iterator[_IndexRange]:
     where = f"state = {READY} AND queue = %s AND priority = %s"
     for queue, (age, priorities) in heads.items():
-        for priority in priorities if age >= -REACH else ():
+        for priority in priorities if age >= -LOOKAHEAD_SECONDS else ():
             yield from window.ranges("backwave_claim", where, queue, priority)
 
 
-def _in_lanes(queue: str, window: _Window, using: str) -> Iterator[_Range]:
+def _lane_ranges(queue: str, window: _TimeWindow, using: str) -> Iterator[_IndexRange]:
     """Yield pages of a queue's limited jobs. For a lane that exceeds its page, add only the time window."""
     index, of_queue, after = "backwave_waiting", f"state = {WAITING} AND queue = %s", ""
     jobs = waiting_jobs(using).filter(queue=queue)
     in_order = jobs.order_by("lane", "-priority")
-    for _ in range(PAGES):
-        yield _Range(index, f"{of_queue} AND lane > %s", [queue, after], "lane, priority DESC, due_at", PAGE)
-        last = in_order.filter(lane__gt=after).values_list("lane", "priority")[PAGE - 1 : PAGE].first()
+    for _ in range(MAX_PAGES):
+        yield _IndexRange(
+            index, f"{of_queue} AND lane > %s", [queue, after], "lane, priority DESC, due_at", PAGE_SIZE
+        )
+        last = (
+            in_order.filter(lane__gt=after).values_list("lane", "priority")[PAGE_SIZE - 1 : PAGE_SIZE].first()
+        )
         if last is None:
             return
         after, priority = last
         yield from window.ranges(index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority)
 
 
-def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> Iterable[Any]:
+def _read_ranges(ranges: Sequence[_IndexRange], share: int, window: _TimeWindow, using: str) -> Iterable[Any]:
     """Read the ranges in one statement, so that a job which moves from one to another is not missed."""
     connection = connections[using]
     table = connection.ops.quote_name(Job._meta.db_table)
@@ -133,7 +141,9 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
         for each in ranges
     )
     # Workers of 0.3 write only ``unroutable_since``.
-    since = ", ".join(readable(each, connection.vendor) for each in ("first_due_at", "unroutable_since"))
+    since = ", ".join(
+        safe_timestamp_sql(each, connection.vendor) for each in ("first_due_at", "unroutable_since")
+    )
     # A running job keeps both columns until its attempt ends, even if its handler has started.
     ids = f"""SELECT id FROM (
         SELECT id, ROW_NUMBER() OVER (

@@ -11,46 +11,46 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_backwave import conf
-from django_backwave.base.why_messages import reason
+from django_backwave.base.why_messages import build_reason
 from django_backwave.client import discovery
 from django_backwave.core import celery
-from django_backwave.core.bounds import LATE
+from django_backwave.core.bounds import LATE_HANDLER_SECONDS
 from django_backwave.core.bridge import DELIVER, PUBLISH
 from django_backwave.models import Job, Worker
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.monitoring.reads import progress
 from django_backwave.reasons import Reason
-from django_backwave.store.reads.pauses import age
+from django_backwave.store.reads.pauses import seconds_since
 
 #: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
 #: for its limit, and whether a worker can run it is unknown until its next start.
-UNROUTABLE_IN_LANE = 30.0
+UNROUTABLE_IN_LANE_SECONDS = 30.0
 
 #: The number of longest-running jobs that are examined for progress.
-MOST_RUNS = 1_000
+MAX_RUNNING_JOBS = 1_000
 
 #: The message code for each built-in job that is postponed during an outage, and so is never due for long.
-PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
+POSTPONED_JOB_CODES = {DELIVER: "undelivered", PUBLISH: "unsent"}
 
 
-def is_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
+def is_wait_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
     """Whether a wait needs attention. ``moves`` means that the work causing the wait is making progress."""
     is_stuck = not moves and waited > conf.threshold("max_standstill", queue)
     return is_stuck or waited > conf.threshold("max_due_age", queue)
 
 
-def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
+def unserved_reason(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
     """Return the reason why no live worker can run a job, or None if one can."""
     serving = [each for each in workers if each.serves(queue)]
     if not serving:
-        return reason("queue-unserved", queue=queue)
+        return build_reason("queue-unserved", queue=queue)
     if any(name in each.names for each in serving):
         return None
     elsewhere = any(name in each.names for each in workers)
-    return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
+    return build_reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
 
 
-def slots_busy(
+def busy_slots_reason(
     workers: Sequence[Worker], leases: Sequence[Any], at: datetime, *, stalled: Collection[UUID] = ()
 ) -> Reason | None:
     """If these workers have no free slot, return a reason that names the job with the oldest slot.
@@ -63,35 +63,41 @@ def slots_busy(
     slots, names = sum(each.concurrency for each in workers), {each.name for each in workers}
     started = [each for each in leases if each.worker in names and each.started_at is not None]
     if not started:
-        return reason("slots-busy", slots=slots)
+        return build_reason("slots-busy", slots=slots)
     started.sort(key=attrgetter("started_at"))
     job = next((each for each in started if each.id in stalled), started[0])
     wording = "slots-busy/by" if job is started[0] else "slots-busy/stalled"
-    return reason(wording, slots=slots, job=str(job.id), name=job.name, seconds=age(job.started_at, at))
+    return build_reason(
+        wording, slots=slots, job=str(job.id), name=job.name, seconds=seconds_since(job.started_at, at)
+    )
 
 
-def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
+def no_progress_reasons(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
     """Yield each running job without a timeout, with a reason that says how long it has shown no progress."""
     rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
     rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress")
     unlimited = [
         job
-        for job in rows.order_by(by_instant("started_at"))[:MOST_RUNS]
+        for job in rows.order_by(timestamp_order("started_at"))[:MAX_RUNNING_JOBS]
         # The row of a Celery task lacks its time limit.
-        if job.started_at and (job.schema != celery.SCHEMA or discovery.task_of(job.name).timeout is None)
+        if job.started_at
+        and (job.schema != celery.SCHEMA or discovery.task_for_name(job.name).timeout is None)
     ]
     since_step = progress.seconds_since_step([job.pk for job in unlimited], at, using=jobs.db)
     for job in unlimited:
         seconds = min(progress.seconds_since_report(job, at), since_step.get(job.pk, math.inf))
-        yield job, reason("no-progress", job=str(job.pk), name=job.name, worker=job.worker, seconds=seconds)
+        yield (
+            job,
+            build_reason("no-progress", job=str(job.pk), name=job.name, worker=job.worker, seconds=seconds),
+        )
 
 
-def unleased(workers: Sequence[Worker]) -> list[Reason]:
+def overrunning_handler_reasons(workers: Sequence[Worker]) -> list[Reason]:
     """Return a reason per handler that has kept its slot long after its attempt ended, the longest first."""
     found = [
-        reason("slot-kept", worker=worker.name, job=each.job, name=each.name, seconds=each.seconds)
+        build_reason("slot-kept", worker=worker.name, job=each.job, name=each.name, seconds=each.seconds)
         for worker in workers
         for each in worker.unleased_handlers
-        if each.seconds > LATE
+        if each.seconds > LATE_HANDLER_SECONDS
     ]
     return sorted(found, key=lambda each: -each.values["seconds"])

@@ -17,18 +17,18 @@ from django.db.models import Case, Value, When
 from django_backwave import conf
 from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
-from django_backwave.base.ids import made_at
+from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.timestamps import to_utc
 from django_backwave.base.why_messages import (
-    for_celery,
-    for_sqlite,
-    for_write_lock,
-    reason,
+    build_reason,
+    with_celery_remedy,
     with_pending_cancel,
+    with_sqlite_caveat,
+    without_worker_advice,
 )
 from django_backwave.client import discovery
 from django_backwave.core import celery
-from django_backwave.core.bounds import LAST_ATTEMPT, SOON
+from django_backwave.core.bounds import HEAD_RECHECK_SECONDS, LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import (
@@ -41,15 +41,15 @@ from django_backwave.core.outcome import (
     SLOW_RUNNER_CAUSE,
     SUPERSEDED_CAUSE,
 )
-from django_backwave.core.policy import UNROUTABLE_CAP
+from django_backwave.core.policy import MAX_UNROUTABLE_DELAY
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.core.tally import ABANDONED
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.models.readable import skipping
+from django_backwave.models.readable import skipping_unreadable
 from django_backwave.monitoring.reads import (
     discarded,
     key_waits,
@@ -60,102 +60,108 @@ from django_backwave.monitoring.reads import (
     sequences,
     wait_verdicts,
 )
-from django_backwave.monitoring.reads.lane_waits import Cause
-from django_backwave.monitoring.reads.stalls import Movement
+from django_backwave.monitoring.reads.lane_waits import WaitCause
+from django_backwave.monitoring.reads.stalls import StallDetector
 from django_backwave.reasons import Answer, Reason
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.errors import is_lock_timeout, is_statement_timeout
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.operate.pause import pauses
+from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads import generations, lookups, outbox, queues, relatives
 from django_backwave.store.reads.failures import last_errors
-from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
+from django_backwave.store.reads.pauses import MAX_NAMED, pause_reason, seconds_since
 
 #: Seconds that one statement may take.
-TIME_LIMIT = 2.0
+STATEMENT_TIMEOUT_SECONDS = 2.0
 
 #: The maximum number of jobs that are counted.
-MOST_COUNTED = 10_000
+MAX_COUNTED = 10_000
 
 #: These reasons say that nothing blocks the job, which is false while SQLite's write lock is held.
-_NOTHING_HOLDS_IT = {"any-moment", "not-known"}
+_UNBLOCKED_CODES = {"any-moment", "not-known"}
 
 
-def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
+def explain_job(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     """Return an answer with at least one reason. After a timeout, it has the reasons found until then."""
     at, job = clock.read(using, now), None
-    with collecting(using) as found:
+    with collect_reasons(using) as found:
         rows = Job.objects.using(using).filter(pk=job_id)
         job = rows.defer("cause", *JSON_COLUMNS).first()
         if job is not None and job.state in STATE_LABELS:
             found += reasons_of(job, at, using=using)
             if job.state in UNFINISHED:
-                found[:] = on_sqlite(found, at, using=using)
+                found[:] = adapt_for_sqlite(found, at, using=using)
         else:
             job = None
-            found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
+            found += (
+                [build_reason("unreadable")] if rows.exists() else _explain_missing_job(job_id, at, using)
+            )
     name, state = (job.name, job.job_state) if job else (None, None)
     return Answer(id=job_id, database=using, name=name, state=state, at=at, reasons=tuple(found))
 
 
 @contextmanager
-def collecting(using: str) -> Iterator[list[Reason]]:
+def collect_reasons(using: str) -> Iterator[list[Reason]]:
     """Yield a list to collect reasons in. A query that times out ends the block and adds a final reason."""
     found: list[Reason] = []
     try:
-        with time_limit(TIME_LIMIT, using), skipping():
+        with time_limit(STATEMENT_TIMEOUT_SECONDS, using), skipping_unreadable():
             yield found
     except OperationalError as error:
-        if not (took_too_long(error) or lock_timed_out(error)):
+        if not (is_statement_timeout(error) or is_lock_timeout(error)):
             raise
-        found.append(reason("no-answer", seconds=TIME_LIMIT))
+        found.append(build_reason("no-answer", seconds=STATEMENT_TIMEOUT_SECONDS))
 
 
 def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     """Return the reasons of a job whose row has been read."""
-    return _Inquiry(job, at, using).reasons()
+    return _JobExplainer(job, at, using).reasons()
 
 
-def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
+def adapt_for_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
     """On SQLite, add a reason for a long-held write lock, and correct the advice to add workers."""
     if has_row_locks(using):
         return found
-    if not locks.write_lock_lasts(TIME_LIMIT, using=using):
-        return [for_sqlite(each) for each in found]
-    others = [for_write_lock(each) for each in found if each.code not in _NOTHING_HOLDS_IT]
-    lock = write_lock(TIME_LIMIT, at, using=using)
+    if not locks.is_write_lock_held_for(STATEMENT_TIMEOUT_SECONDS, using=using):
+        return [with_sqlite_caveat(each) for each in found]
+    others = [without_worker_advice(each) for each in found if each.code not in _UNBLOCKED_CODES]
+    lock = write_lock_reason(STATEMENT_TIMEOUT_SECONDS, at, using=using)
     if lock.act:
         return [lock, *others]
-    return [*others, replace(lock, act=any(each.act for each in found if each.code in _NOTHING_HOLDS_IT))]
+    return [*others, replace(lock, act=any(each.act for each in found if each.code in _UNBLOCKED_CODES))]
 
 
-def write_lock(seconds: float, at: datetime | None, *, using: str) -> Reason:
+def write_lock_reason(seconds: float, at: datetime | None, *, using: str) -> Reason:
     """Return the reason for a held write lock. While workers are alive, an atomic job probably holds it."""
     is_brief = lookups.live_workers(using=using, now=at)
-    return reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
+    return build_reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
 
 
-def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
-    if found := outbox.undelivered(job_id, to=using):
-        yield reason("on-its-way", database=found[0])
-        yield from explain(job_id, using=found[0]).reasons
+def _explain_missing_job(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
+    if found := outbox.find_undelivered(job_id, to=using):
+        yield build_reason("on-its-way", database=found[0])
+        yield from explain_job(job_id, using=found[0]).reasons
         return
-    if (other := outbox.led_to(job_id, using=using)) != job_id:
-        yield reason("no-row/key", database=using, job=str(other))
+    if (other := outbox.resulting_job_id(job_id, using=using)) != job_id:
+        yield build_reason("no-row/key", database=using, job=str(other))
         return
     seconds = None
     with suppress(OverflowError):
-        if job_id.version == 7 and made_at(job_id) <= at:
-            seconds = age(made_at(job_id), at)
-    explanation = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
-    yield for_celery(explanation) if conf.has_celery() else explanation
-    for each in lookups.actions_on(job_id, limit=MOST_NAMED, using=using):
+        if job_id.version == 7 and timestamp_of_id(job_id) <= at:
+            seconds = seconds_since(timestamp_of_id(job_id), at)
+    explanation = build_reason(
+        "no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds
+    )
+    yield with_celery_remedy(explanation) if conf.has_celery() else explanation
+    for each in lookups.actions_on(job_id, limit=MAX_NAMED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
-        yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=age(each.at, at))
+        yield build_reason(
+            wording, actor=actor, verb=each.verb, result=each.result, seconds=seconds_since(each.at, at)
+        )
 
 
-class _Inquiry:
+class _JobExplainer:
     """Finds the reasons for one job's state at one point in time."""
 
     def __init__(self, job: Job, at: datetime, using: str) -> None:
@@ -165,60 +171,70 @@ class _Inquiry:
     def reasons(self) -> Iterable[Reason]:
         job = self.job
         if job.state in PENDING and self._is_past(job.expires_at):
-            return [reason("expiring", seconds=self._since(job.expires_at))]
+            return [build_reason("expiring", seconds=self._seconds_since(job.expires_at))]
         match job.job_state:
             case JobState.WAITING:
-                return self._waiting() if job.lane is None else self._with_verdict(self._in_lane())
+                return (
+                    self._explain_waiting()
+                    if job.lane is None
+                    else self._with_long_wait_reason(self._explain_lane_wait())
+                )
             case JobState.READY:
-                return self._with_verdict(self._ready())
+                return self._with_long_wait_reason(self._explain_ready())
             case JobState.RUNNING:
-                return self._lapsed() if self._is_past(job.lease_expires_at) else self._leased()
+                return (
+                    self._explain_expired_lease()
+                    if self._is_past(job.lease_expires_at)
+                    else self._explain_live_lease()
+                )
             case JobState.SUCCEEDED:
-                return [reason("succeeded", seconds=self._since(job.finished_at))]
-        return self._ended()
+                return [build_reason("succeeded", seconds=self._seconds_since(job.finished_at))]
+        return self._explain_ended()
 
-    def _with_verdict(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
+    def _with_long_wait_reason(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
         """Yield ``reasons``, then the verdict on a long wait, unless a reason already calls for action."""
         act = False
         for each in reasons:
             act |= each.act
             yield each
         if not act:
-            yield from self._verdict()
+            yield from self._explain_long_wait()
 
-    def _verdict(self) -> Iterator[Reason]:
+    def _explain_long_wait(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        moves = partial(self._movement.of_queue, job.queue)
-        is_long = partial(wait_verdicts.is_too_long, job.queue)
+        moves = partial(self._movement.is_queue_moving, job.queue)
+        is_long = partial(wait_verdicts.is_wait_too_long, job.queue)
         since = seconds_between(job.enqueued_at, self.at)
-        if job.name in wait_verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
-            yield reason(wait_verdicts.PUT_OFF[job.name], seconds=since)
+        if job.name in wait_verdicts.POSTPONED_JOB_CODES and is_long(
+            since, moves=moves(since, only_successes=True)
+        ):
+            yield build_reason(wait_verdicts.POSTPONED_JOB_CODES[job.name], seconds=since)
         elif job.state == JobState.READY:
             if is_long(seconds, moves=moves(seconds)):
-                yield reason("late", queue=job.queue, seconds=seconds)
+                yield build_reason("late", queue=job.queue, seconds=seconds)
         elif is_long(seconds, moves=False):
-            for wait in lane_waits.of_lane(job.queue, job.lane or "", self.at, using=self.using):
-                if wait.cause is Cause.FULL and is_long(seconds, moves=not wait.stands_still):
-                    yield replace(wait, age=seconds).behind()
-                elif wait.cause is Cause.WORKERS and is_long(seconds, moves=moves(seconds)):
-                    yield reason("late", queue=job.queue, seconds=seconds)
+            for wait in lane_waits.wait_of_lane(job.queue, job.lane or "", self.at, using=self.using):
+                if wait.cause is WaitCause.FULL and is_long(seconds, moves=not wait.stands_still):
+                    yield replace(wait, age=seconds).full_limit_reason()
+                elif wait.cause is WaitCause.WORKERS and is_long(seconds, moves=moves(seconds)):
+                    yield build_reason("late", queue=job.queue, seconds=seconds)
 
-    def _since(self, timestamp: datetime | None) -> float | None:
-        return age(timestamp, self.at)
+    def _seconds_since(self, timestamp: datetime | None) -> float | None:
+        return seconds_since(timestamp, self.at)
 
     def _is_past(self, timestamp: datetime | None) -> bool:
         return timestamp is not None and to_utc(timestamp) <= self.at
 
     @cached_property
-    def _movement(self) -> Movement:
-        return Movement(self.at, self.using)
+    def _movement(self) -> StallDetector:
+        return StallDetector(self.at, self.using)
 
     @cached_property
     def _workers(self) -> list[Worker]:
         return lookups.live_workers(using=self.using, now=self.at)
 
     @cached_property
-    def _able(self) -> list[Worker]:
+    def _capable_workers(self) -> list[Worker]:
         return [each for each in self._workers if each.serves(self.job.queue) and self.job.name in each.names]
 
     def _last_attempt(self) -> Attempt:
@@ -230,7 +246,7 @@ class _Inquiry:
         return last_errors([self.job], using=self.using).get(self.job.pk, "")
 
     @cached_property
-    def _own_cause(self) -> str | None:
+    def _builtin_cause(self) -> str | None:
         """The package's own message with which the job's cause begins, if any. The rest may be secret."""
         texts = (
             EXPIRED_CAUSE,
@@ -247,52 +263,58 @@ class _Inquiry:
 
     # Ended without a success.
 
-    def _ended(self) -> Iterator[Reason]:
+    def _explain_ended(self) -> Iterator[Reason]:
         job = self.job
-        is_discarded = job.state == JobState.CANCELLED and discarded.among([job.pk], using=self.using)
+        is_discarded = job.state == JobState.CANCELLED and discarded.discarded_ids([job.pk], using=self.using)
         if job.attempt >= LAST_ATTEMPT and not is_discarded:
             is_barrier = job.state == JobState.CANCELLED and job.cancel_requested_at is None
-            yield reason("barrier" if is_barrier else "spent")
+            yield build_reason("barrier" if is_barrier else "spent")
             return
-        if job.key is not None and job.state == JobState.CANCELLED and self._own_cause == SUPERSEDED_CAUSE:
-            yield reason("cancelled/superseded", actor=None, seconds=self._since(job.finished_at))
+        if (
+            job.key is not None
+            and job.state == JobState.CANCELLED
+            and self._builtin_cause == SUPERSEDED_CAUSE
+        ):
+            yield build_reason(
+                "cancelled/superseded", actor=None, seconds=self._seconds_since(job.finished_at)
+            )
             return
         if is_discarded:
-            yield self._discarded()
+            yield self._discarded_reason()
         else:
-            yield self._cancelled() if job.state == JobState.CANCELLED else self._dead()
+            yield self._cancelled_reason() if job.state == JobState.CANCELLED else self._dead_letter_reason()
         if job.key is not None:
-            other = generations.unfinished(job.queue, job.key, using=self.using)
+            other = generations.newest_unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
-                yield reason("key-busy", job=str(other.pk))
-            elif (key := generations.row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
-                yield self._newer(key)
+                yield build_reason("key-busy", job=str(other.pk))
+            elif (key := generations.key_row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
+                yield self._newer_generation_reason(key)
 
-    def _newer(self, key: Key) -> Reason:
-        other = generations.states_of([key.job_id], using=self.using).get(key.job_id)
+    def _newer_generation_reason(self, key: Key) -> Reason:
+        other = generations.jobs_by_id([key.job_id], using=self.using).get(key.job_id)
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
         wording = "key-newer/superseded" if key.supersedes else "key-newer"
-        explanation = reason(wording, job=str(key.job_id), state=label, pruned=other is None)
+        explanation = build_reason(wording, job=str(key.job_id), state=label, pruned=other is None)
         # The remedy advises a discard, which only applies to dead letters.
         return explanation if self.job.state in GIVEN_UP else replace(explanation, remedy="")
 
-    def _discarded(self) -> Reason:
+    def _discarded_reason(self) -> Reason:
         actions = lookups.actions_on(self.job.pk, using=self.using)
         actor = next((each.actor or None for each in actions if each.verb == "discard"), None)
-        seconds = self._since(self.job.finished_at)
-        return reason("discarded/by" if actor else "discarded", actor=actor, seconds=seconds)
+        seconds = self._seconds_since(self.job.finished_at)
+        return build_reason("discarded/by" if actor else "discarded", actor=actor, seconds=seconds)
 
-    def _cancelled(self) -> Reason:
+    def _cancelled_reason(self) -> Reason:
         job, asked = self.job, self.job.cancel_requested_at
         expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
         # A Celery task has its expiry in its message.
-        if asked is None and job.expires_at is None and self._own_cause == EXPIRED_CAUSE:
-            return reason("expired", seconds=self._since(job.finished_at))
+        if asked is None and job.expires_at is None and self._builtin_cause == EXPIRED_CAUSE:
+            return build_reason("expired", seconds=self._seconds_since(job.finished_at))
         if asked is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
             return found
         if asked is None and self._is_past(job.expires_at):
-            return reason("expired", seconds=self._since(job.expires_at))
+            return build_reason("expired", seconds=self._seconds_since(job.expires_at))
         # An older action belongs to a cancel that a requeue has undone.
         actors = [
             each.actor
@@ -300,121 +322,151 @@ class _Inquiry:
             if each.verb == "cancel" and asked and to_utc(each.at) >= to_utc(asked)
         ]
         actor = actors[-1] if actors else None
-        return reason(
-            "cancelled/by" if actor else "cancelled", actor=actor, seconds=self._since(job.finished_at)
+        return build_reason(
+            "cancelled/by" if actor else "cancelled",
+            actor=actor,
+            seconds=self._seconds_since(job.finished_at),
         )
 
-    def _dead(self) -> Reason:
-        job, seconds = self.job, self._since(self.job.finished_at)
+    def _dead_letter_reason(self) -> Reason:
+        job, seconds = self.job, self._seconds_since(self.job.finished_at)
         if job.state == JobState.QUARANTINED:
             unreadable = job.unroutable_since is None
             if unreadable:
                 kind = "/unreadable"
-            elif self._own_cause == HELD_BACK_CAUSE:
+            elif self._builtin_cause == HELD_BACK_CAUSE:
                 kind = "/step"
             else:
                 kind = ""
-            return reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
+            return build_reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
         keep = conf.seconds_or_none("KEEP_DEAD")
-        until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
+        until = None if keep is None or seconds is None else clock.add_seconds(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", self._last_error() or None
-        if error == ABANDONED and self._own_cause == CUT_OFF_MESSAGE:
+        if error == ABANDONED and self._builtin_cause == CUT_OFF_MESSAGE:
             wording = "given-up/shutdown"
-        return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
+        return build_reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
 
-    def _in_lane(self) -> Iterator[Reason]:
-        yield from chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked())
-        if self._able and all(each.limits is None for each in self._able):
-            yield reason("old-workers")
+    def _explain_lane_wait(self) -> Iterator[Reason]:
+        yield from chain(
+            self._explain_not_due(),
+            self._explain_pauses(),
+            self._explain_routing(),
+            self._explain_exhausted_attempts(),
+            self._explain_row_lock(),
+        )
+        if self._capable_workers and all(each.limits is None for each in self._capable_workers):
+            yield build_reason("old-workers")
         yield from limits.why_in_lane(self.job, self.at, using=self.using)
 
-    def _waiting(self) -> Iterable[Reason]:
+    def _explain_waiting(self) -> Iterable[Reason]:
         if found := latches.why_waiting(self.job, self.at, using=self.using):
-            too_long = chain(self._behind_key(), self._behind_sequence())
-            return [*found, *too_long] if self._workers else [*found, reason("no-worker")]
+            too_long = chain(self._explain_key_wait(), self._explain_sequence_wait())
+            return [*found, *too_long] if self._workers else [*found, build_reason("no-worker")]
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
         if moved.exists():
-            return [reason("after-untold", seconds=0.0)]
-        if relatives.of(self.job.pk, Side.PARENTS, with_order=True, using=self.using).exists():
-            return [reason("after-untold/stranded", seconds=0.0)]
-        return [reason("waiting")]
+            return [build_reason("after-untold", seconds=0.0)]
+        if relatives.latches_to_relatives(
+            self.job.pk, Side.PARENTS, with_order=True, using=self.using
+        ).exists():
+            return [build_reason("after-untold/stranded", seconds=0.0)]
+        return [build_reason("waiting")]
 
-    def _behind_sequence(self) -> Iterator[Reason]:
+    def _explain_sequence_wait(self) -> Iterator[Reason]:
         """Yield a reason if the job has waited too long for the head of its sequence."""
         own = Job.objects.using(self.using).filter(pk=self.job.pk)
-        for wait in sequences.waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
-            moves = self._movement.of_older_job(wait.head.job_id, wait.queue, wait.age)
-            is_excused = wait.is_excused(self.at, pauses(names_of=discovery.names_of, using=self.using))
-            if not is_excused and wait_verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+        for wait in sequences.find_waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
+            moves = self._movement.is_blocker_moving(wait.head.job_id, wait.queue, wait.age)
+            is_excused = wait.is_excused(
+                self.at, read_pauses(names_of=discovery.name_and_aliases, using=self.using)
+            )
+            if not is_excused and wait_verdicts.is_wait_too_long(wait.queue, wait.age, moves=moves):
                 yield wait.reason()
 
-    def _behind_key(self) -> Iterator[Reason]:
+    def _explain_key_wait(self) -> Iterator[Reason]:
         """Yield a reason if an unpaused replacement has waited too long for an older job of its key."""
-        waits = key_waits.of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
-        if not waits or any(self._pauses()):
+        waits = (
+            key_waits.waits_of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
+        )
+        if not waits or any(self._explain_pauses()):
             return
         for wait in waits:
-            moves = self._movement.of_older_job(wait.older_id, wait.queue, wait.age)
-            if wait_verdicts.is_too_long(wait.queue, wait.age, moves=moves):
+            moves = self._movement.is_blocker_moving(wait.older_id, wait.queue, wait.age)
+            if wait_verdicts.is_wait_too_long(wait.queue, wait.age, moves=moves):
                 yield wait.reason()
 
     # Running.
 
-    def _lapsed(self) -> Iterator[Reason]:
+    def _explain_expired_lease(self) -> Iterator[Reason]:
         wording = "lease-lapsed" if self._workers else "lease-lapsed/alone"
-        explanation = reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
+        explanation = build_reason(
+            wording, worker=self.job.worker, seconds=self._seconds_since(self.job.lease_expires_at)
+        )
         yield self._with_pending_cancel(explanation)
-        yield from self._locked()  # the sweep skips a locked row
+        yield from self._explain_row_lock()  # the sweep skips a locked row
 
-    def _leased(self) -> Iterator[Reason]:
-        explanation = self._running()
+    def _explain_live_lease(self) -> Iterator[Reason]:
+        explanation = self._running_reason()
         # An unroutable job is claimed again before each hand-back.
         if explanation.code in ("claimed", "runner-starting"):
-            yield from self._handed_back()
+            yield from self._explain_hand_back()
         yield self._with_pending_cancel(explanation) if explanation.code == "worker-silent" else explanation
         most = conf.threshold("max_running", self.job.queue)
-        if (self._since(self.job.started_at) or 0.0) > most:
-            hung = wait_verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
+        if (self._seconds_since(self.job.started_at) or 0.0) > most:
+            hung = wait_verdicts.no_progress_reasons(
+                Job.objects.using(self.using).filter(pk=self.job.pk), self.at
+            )
             yield from (each for _, each in hung if each.values["seconds"] > most)
 
     def _with_pending_cancel(self, explanation: Reason) -> Reason:
         return explanation if self.job.cancel_requested_at is None else with_pending_cancel(explanation)
 
-    def _running(self) -> Reason:
+    def _running_reason(self) -> Reason:
         job = self.job
         row = lookups.workers_named([job.worker], using=self.using).get(job.worker)
         if row is None:  # a worker deletes its row when it exits, even if a handler hangs
-            return reason("worker-silent/gone", until=job.lease_expires_at, worker=job.worker, seconds=None)
-        if (silence := seconds_between(row.seen_at, self.at)) >= lookups.SILENCE:
-            return reason("worker-silent", until=job.lease_expires_at, worker=job.worker, seconds=silence)
+            return build_reason(
+                "worker-silent/gone", until=job.lease_expires_at, worker=job.worker, seconds=None
+            )
+        if (silence := seconds_between(row.seen_at, self.at)) >= lookups.MAX_SILENCE_SECONDS:
+            return build_reason(
+                "worker-silent", until=job.lease_expires_at, worker=job.worker, seconds=silence
+            )
         if job.cancel_requested_at is not None:
-            return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
+            return build_reason(
+                "stopping", worker=job.worker, seconds=self._seconds_since(job.cancel_requested_at)
+            )
         if job.started_at is None:
-            code = "runner-starting" if self._own_cause == SLOW_RUNNER_CAUSE else "claimed"
-            return reason(code, worker=job.worker)
-        return reason("running", worker=job.worker, seconds=self._since(job.started_at))
+            code = "runner-starting" if self._builtin_cause == SLOW_RUNNER_CAUSE else "claimed"
+            return build_reason(code, worker=job.worker)
+        return build_reason("running", worker=job.worker, seconds=self._seconds_since(job.started_at))
 
     # Ready.
 
-    def _ready(self) -> Iterator[Reason]:
+    def _explain_ready(self) -> Iterator[Reason]:
         obstacle = None
-        for obstacle in chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked()):
+        for obstacle in chain(
+            self._explain_not_due(),
+            self._explain_pauses(),
+            self._explain_routing(),
+            self._explain_exhausted_attempts(),
+            self._explain_row_lock(),
+        ):
             yield obstacle
         if obstacle is None:
-            yield from self._turn()
+            yield from self._explain_queue_position()
 
-    def _time(self) -> Iterator[Reason]:
+    def _explain_not_due(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.at, self.job.due_at)
         # Don't report a handed-back job as "due later": the advice to run it now wouldn't help.
-        if seconds <= (UNROUTABLE_CAP if job.unroutable_since or job.first_due_at else 0):
+        if seconds <= (MAX_UNROUTABLE_DELAY if job.unroutable_since or job.first_due_at else 0):
             return
-        last, due = self._last_attempt(), partial(reason, until=job.due_at, seconds=seconds)
+        last, due = self._last_attempt(), partial(build_reason, until=job.due_at, seconds=seconds)
         if job.expires_at and to_utc(job.expires_at) <= to_utc(job.due_at):
             yield due("due-too-late", until=job.expires_at)
         elif last.outcome in FAILURES and 0 < job.failures < job.max_attempts:
             wording, most = ("retry/celery", None) if self._is_celery else ("retry", job.max_attempts)
             yield due(wording, failures=job.failures, most=most, error=self._last_error())
-        elif job.attempt and (wait := steps.waits([job.pk], using=self.using).get(job.pk)):
+        elif job.attempt and (wait := steps.current_waits([job.pk], using=self.using).get(job.pk)):
             if wait.kind == Kind.SLEEP:
                 yield due("sleeping", step=without_suffix(wait.name))
             elif steps.was_woken(job.pk, wait.events, using=self.using):
@@ -431,65 +483,67 @@ class _Inquiry:
     def _pause_rows(self) -> list[Pause]:
         return lookups.pauses_of(self.job.queue, using=self.using)
 
-    def _pauses(self) -> Iterator[Reason]:
+    def _explain_pauses(self) -> Iterator[Reason]:
         for pause in self._pause_rows:
-            if pause.kind == Pause.Kind.QUEUE or self.job.name in discovery.names_of(pause.target):
-                yield paused(pause, self.at)
+            if pause.kind == Pause.Kind.QUEUE or self.job.name in discovery.name_and_aliases(pause.target):
+                yield pause_reason(pause, self.at)
 
-    def _route(self) -> Iterator[Reason]:
+    def _explain_routing(self) -> Iterator[Reason]:
         job, workers = self.job, self._workers
         if not workers:
-            yield reason("no-worker")
-        elif explanation := wait_verdicts.unserved(workers, job.queue, job.name):
-            yield for_celery(explanation) if self._is_celery else explanation
+            yield build_reason("no-worker")
+        elif explanation := wait_verdicts.unserved_reason(workers, job.queue, job.name):
+            yield with_celery_remedy(explanation) if self._is_celery else explanation
         if job.queue == MESSAGES:
-            yield from messages.why_unsent(job, self._able, self.at, using=self.using)
-        yield from self._handed_back()
+            yield from messages.why_unsent(job, self._capable_workers, self.at, using=self.using)
+        yield from self._explain_hand_back()
 
-    def _handed_back(self) -> Iterator[Reason]:
+    def _explain_hand_back(self) -> Iterator[Reason]:
         overdue = seconds_between(self.job.due_at, self.at)
-        if self.job.lane is not None and overdue >= wait_verdicts.UNROUTABLE_IN_LANE:
+        if self.job.lane is not None and overdue >= wait_verdicts.UNROUTABLE_IN_LANE_SECONDS:
             return
-        if (seconds := self._since(self.job.unroutable_since)) is None:
-            late = self._since(self.job.first_due_at)
-            if late is not None and self._own_cause in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
-                yield reason("handed-back", seconds=late)
-        elif self._own_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
-            yield reason("no-route/runner", seconds=seconds)
+        if (seconds := self._seconds_since(self.job.unroutable_since)) is None:
+            late = self._seconds_since(self.job.first_due_at)
+            if late is not None and self._builtin_cause in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
+                yield build_reason("handed-back", seconds=late)
+        elif self._builtin_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
+            yield build_reason("no-route/runner", seconds=seconds)
         else:
-            until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
-            wording = "no-route/step" if self._own_cause == HELD_BACK_CAUSE else "no-route"
-            yield reason(wording, until=until, seconds=seconds)
+            until = clock.add_seconds(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
+            wording = "no-route/step" if self._builtin_cause == HELD_BACK_CAUSE else "no-route"
+            yield build_reason(wording, until=until, seconds=seconds)
 
-    def _spent(self) -> Iterator[Reason]:
+    def _explain_exhausted_attempts(self) -> Iterator[Reason]:
         if self.job.attempt >= LAST_ATTEMPT:
-            yield reason("spent")
+            yield build_reason("spent")
 
-    def _locked(self) -> Iterator[Reason]:
-        if (holder := locks.lock_holder(self.job.pk, using=self.using)) is not None:
-            yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
+    def _explain_row_lock(self) -> Iterator[Reason]:
+        if (holder := locks.find_lock_holder(self.job.pk, using=self.using)) is not None:
+            yield build_reason("locked/by" if holder.pid else "locked", **holder._asdict())
 
-    def _turn(self) -> Iterator[Reason]:
-        live = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
+    def _explain_queue_position(self) -> Iterator[Reason]:
+        live = Lease.objects.using(self.using).live(self.at).order_by(timestamp_order("lease_expires_at"))
         columns = ("id", "worker", "name", "started_at")
-        leases = list(live.values_list(*columns, named=True)[:MOST_COUNTED])
+        leases = list(live.values_list(*columns, named=True)[:MAX_COUNTED])
         seconds = seconds_between(self.job.due_at, self.at)
-        stalled = () if self._movement.of_queue(self.job.queue, seconds) else self._movement.stalled
-        if busy := wait_verdicts.slots_busy(self._able, leases, self.at, stalled=stalled):
+        stalled = () if self._movement.is_queue_moving(self.job.queue, seconds) else self._movement.stalled
+        if busy := wait_verdicts.busy_slots_reason(self._capable_workers, leases, self.at, stalled=stalled):
             yield busy
-            yield from wait_verdicts.unleased(self._able)[:MOST_NAMED]
+            yield from wait_verdicts.overrunning_handler_reasons(self._capable_workers)[:MAX_NAMED]
         targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
-        skipped = {name for target in targets for name in discovery.names_of(target)}
-        ahead = queues.ahead_of(self.job, skipped, most=MOST_COUNTED, at=self.at, using=self.using)
+        skipped = {name for target in targets for name in discovery.name_and_aliases(target)}
+        ahead = queues.count_jobs_ahead(self.job, skipped, most=MAX_COUNTED, at=self.at, using=self.using)
         if ahead.value:
-            yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
+            yield build_reason(
+                "behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more
+            )
         is_explained = bool(busy or ahead.value)
         # Checked first, to skip the queries of ``queue_preferred_to`` unless a worker uses --strict.
-        is_strict = any(each.queues_before(self.job.queue) for each in self._able)
-        if is_strict and (preferred := self._movement.preferred_to(self.job.queue)):
-            yield reason("strict-order", queue=preferred)
-        elif not is_explained and seconds < SOON and not ahead.more:
-            yield reason("any-moment")
+        is_strict = any(each.queues_before(self.job.queue) for each in self._capable_workers)
+        if is_strict and (preferred := self._movement.queue_preferred_to(self.job.queue)):
+            yield build_reason("strict-order", queue=preferred)
+        elif not is_explained and seconds < HEAD_RECHECK_SECONDS and not ahead.more:
+            yield build_reason("any-moment")
         elif not is_explained:
-            names = sorted(each.name for each in self._able)
-            yield reason("not-known", workers=names[:MOST_NAMED], seconds=seconds)
+            names = sorted(each.name for each in self._capable_workers)
+            yield build_reason("not-known", workers=names[:MAX_NAMED], seconds=seconds)

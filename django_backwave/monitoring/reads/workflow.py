@@ -9,44 +9,44 @@ from django.db.models import Q
 
 from django_backwave.models import Latch
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.latches.queries import BATCH, only_orders
+from django_backwave.store.database.compiled import Statement, compile_select
+from django_backwave.store.latches.queries import BATCH_SIZE, is_ordering_latch
 
 #: The search stops at this many jobs or after this many seconds, because a chain costs a statement per job.
-MOST_JOBS = 30_000
-SECONDS = 2.0
+MAX_JOBS = 30_000
+MAX_SEARCH_SECONDS = 2.0
 
 #: A job's id as an integer, because sets of UUIDs are several times slower.
-type Id = int
+type IntJobId = int
 
 
 class Workflow:
     """The jobs connected to one job, including pruned parents. ``is_cut`` means the search stopped early."""
 
     def __init__(self, job_id: UUID, *, using: str) -> None:
-        self.parents: defaultdict[Id, set[Id]] = defaultdict(set)
-        self.children: defaultdict[Id, set[Id]] = defaultdict(set)
+        self.parents: defaultdict[IntJobId, set[IntJobId]] = defaultdict(set)
+        self.children: defaultdict[IntJobId, set[IntJobId]] = defaultdict(set)
         self.is_cut = False
         self._ids = {job_id.int}
         self._search(using)
 
     def _search(self, using: str) -> None:
-        end, asked, before = clock.monotonic() + SECONDS, set[Id](), list[UUID]()
+        end, asked, before = clock.monotonic() + MAX_SEARCH_SECONDS, set[IntJobId](), list[UUID]()
         while level := [UUID(int=each) for each in self._ids - asked]:
             asked |= self._ids
-            for batch in batched(level, BATCH):
-                latches = _latches(batch, before, most=MOST_JOBS, using=using)
+            for batch in batched(level, BATCH_SIZE):
+                latches = _select_latches(batch, before, most=MAX_JOBS, using=using)
                 for parent, child in ((parent.int, child.int) for parent, child in latches):
                     self.parents[child].add(parent)
                     self.children[parent].add(child)
                     self._ids |= {parent, child}
-                if max(len(latches), len(self._ids)) >= MOST_JOBS or (latches and clock.monotonic() > end):
+                if max(len(latches), len(self._ids)) >= MAX_JOBS or (latches and clock.monotonic() > end):
                     self.is_cut = True
                     return
             # Exclude these next time, so that many siblings don't re-read the latches to their few relatives.
             before = level[:10]
 
-    def depths(self) -> dict[Id, int]:
+    def depths(self) -> dict[IntJobId, int]:
         """Return each job's depth: 1 without parents, otherwise one more than its deepest parent's."""
         missing = {job: len(parents) for job, parents in self.parents.items()}
         level, depth = self._ids - missing.keys(), 1
@@ -61,8 +61,10 @@ class Workflow:
         return found
 
 
-@compiled.once
-def _latches(job_ids: Collection[UUID], known: Collection[UUID], *, most: int, using: str) -> Statement:
-    latches = Latch.objects.using(using).only("parent_id", "child").readable().exclude(only_orders())
+@compiled.cached_statement
+def _select_latches(
+    job_ids: Collection[UUID], known: Collection[UUID], *, most: int, using: str
+) -> Statement:
+    latches = Latch.objects.using(using).only("parent_id", "child").readable().exclude(is_ordering_latch())
     own, read = (Q(parent_id__in=ids) | Q(child_id__in=ids) for ids in (job_ids, known))
-    return selecting(latches.filter(own & ~read).values_list("parent_id", "child_id")[:most])
+    return compile_select(latches.filter(own & ~read).values_list("parent_id", "child_id")[:most])

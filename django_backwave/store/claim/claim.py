@@ -10,9 +10,9 @@ from datetime import datetime
 
 from django_backwave.store.common import paused_names
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, ScanResult
-from django_backwave.store.common.pending_jobs import priorities, ready_jobs
+from django_backwave.store.common.pending_jobs import ready_jobs, ready_priorities
 from django_backwave.store.common.quarantine import quarantining_unreadable
-from django_backwave.store.engines import engine
+from django_backwave.store.engines import get_engine
 
 
 @quarantining_unreadable
@@ -29,11 +29,11 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
 
     If a row is unreadable, for example after a manual edit, the decorator quarantines it and claims again.
     """
-    request = with_windows(request, using=using, now=now)
-    return sorted_result(request, engine(using).claim(request, worker=worker, using=using, now=now))
+    request = add_search_windows(request, using=using, now=now)
+    return sort_claim_result(request, get_engine(using).claim(request, worker=worker, using=using, now=now))
 
 
-def with_windows(request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimRequest:
+def add_search_windows(request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimRequest:
     """If the request skips paused job names, limit its search to one window of due jobs per priority.
 
     Without windows, each claim would read all the paused jobs at the head of the queue. A request with
@@ -43,12 +43,17 @@ def with_windows(request: ClaimRequest, *, using: str, now: datetime | None = No
         return request
     jobs = ready_jobs(using).filter(queue=request.queue)
     windows = paused_names.find_windows(
-        jobs, priorities(request.queue, using), request.skip_names, request.start_after, using=using, now=now
+        jobs,
+        ready_priorities(request.queue, using),
+        request.skip_names,
+        request.start_after,
+        using=using,
+        now=now,
     )
     return request._replace(windows=windows)
 
 
-def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
+def sort_claim_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
     """Sort the claimed jobs into queue order, and move ``start_after`` past the windows that are exhausted.
 
     Without windows, the driver computes the next ``start_after`` from the jobs. The driver also resets that
@@ -69,4 +74,4 @@ def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = Non
 
     This takes one index lookup per pair of queue and priority, which is the whole cost of an idle poll.
     """
-    return engine(using).scan(queues, using=using, now=now)
+    return get_engine(using).scan(queues, using=using, now=now)

@@ -6,7 +6,7 @@ from datetime import datetime
 from django.db.models import Case, F, When
 from django.db.models.lookups import IsNull
 
-from django_backwave.core.outcome import Decision, under_cancel
+from django_backwave.core.outcome import Decision, apply_cancel_request
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Lease
@@ -15,10 +15,10 @@ from django_backwave.store import fence
 from django_backwave.store.common import end_columns
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import skip_locked, writing
+from django_backwave.store.database.locking import skip_locked, write_transaction
 
 
-def release_unknown(
+def release_unknown_leases(
     known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
 ) -> list[AttemptKey]:
     """Release every lease of this worker except the ``known`` attempts, and return the released attempts.
@@ -26,7 +26,7 @@ def release_unknown(
     Call this only while the worker has no claim in progress. No failure is counted. Locked rows are skipped,
     and ``has_unknown_leases`` finds them. A job whose cancel was requested becomes CANCELLED.
     """
-    with writing(using):
+    with write_transaction(using):
         # Use the order of the lease index. A worker's connection disables sorts, so any other order would
         # make it scan all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
@@ -34,34 +34,35 @@ def release_unknown(
             "pk", "attempt", IsNull(F("cancel_requested_at"), False)
         )
         held = {
-            AttemptKey(pk, attempt): under_cancel(_BACK) if asked else _BACK for pk, attempt, asked in rows
+            AttemptKey(pk, attempt): apply_cancel_request(_RELEASE_DECISION) if asked else _RELEASE_DECISION
+            for pk, attempt, asked in rows
         }
         released = [
-            key for key in held if key not in known and _hand_back(key, held[key], worker, using, now)
+            key for key in held if key not in known and _release_lease(key, held[key], worker, using, now)
         ]
         if released:
-            notify.wake({notify.ANYWHERE}, using=using)
+            notify.wake_workers({notify.ANY_QUEUE}, using=using)
         return released
 
 
-def holds_unknown(
+def has_unknown_leases(
     known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
 ) -> bool:
     """Whether this worker holds an unexpired lease for an attempt that is not in ``known``."""
     leases: LeaseQuerySet = Lease.objects.using(using)
-    held = leases.held_by(worker).live(clock.instant(using, now)).values_list("pk", "attempt")
+    held = leases.held_by(worker).live(clock.current_time(using, now)).values_list("pk", "attempt")
     return any(AttemptKey(*row) not in known for row in held)
 
 
 #: ``failures`` is a dummy: ``_release_lease`` keeps the row's own count.
-_BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
+_RELEASE_DECISION = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
 
 
-def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
+def _release_lease(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
     kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
-    values = end_columns.decided(decision, clock.read(using, now), using) | kept
+    values = end_columns.columns_for_decision(decision, clock.read(using, now), using) | kept
     # ``started_at`` is set only if the attempt did run, and a failover has lost its outcome.
     values["unstarted"] = Case(When(started_at=None, then=Job.one_more_unstarted()), default="unstarted")
-    count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
+    count = fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
     failpoint("release: row written")
     return count

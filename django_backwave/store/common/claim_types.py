@@ -34,7 +34,7 @@ class ClaimRequest(NamedTuple):
     unable: frozenset[str] = frozenset()  # for lanes only: the job names that only this worker skips
 
     @classmethod
-    def of(cls, command: Claim, *, lease: float) -> ClaimRequest:
+    def from_command(cls, command: Claim, *, lease: float) -> ClaimRequest:
         """Return the request for the driver's command. ``lease`` is the worker's default."""
         return cls(
             queue_of(command.queue),
@@ -88,4 +88,4 @@ class ClaimResult(NamedTuple):
 
 
 #: The grants that were still valid, each with the job that it started, or with None if its lane was empty.
-type Started = list[tuple[Grant, Claimed | None]]
+type StartedGrants = list[tuple[Grant, Claimed | None]]

@@ -28,36 +28,38 @@ from django_backwave.store.database.locking import is_postgres
 DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 
-def following(using: str, where: Q | None = None) -> dict[str, Any]:
+def dependent_columns(using: str, where: Q | None = None) -> dict[str, Any]:
     """Return the UPDATE values that signal waiters and children, for all rows or those matching ``where``."""
-    values: dict[str, Any] = {"latching": RawSQL(_flagging("", "true"), [], SmallIntegerField())}  # noqa: S611
-    if is_postgres(using) and notify.enabled():
-        values["awaited"] = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
+    values: dict[str, Any] = {"latching": RawSQL(_latching_flag_sql("", "true"), [], SmallIntegerField())}  # noqa: S611
+    if is_postgres(using) and notify.is_enabled():
+        values["awaited"] = RawSQL(  # noqa: S611
+            _notify_waiters_sql("%s", "", "true"), [notify.JOB_ENDED_CHANNEL], BooleanField()
+        )
     if where is None:
         return values
     return {name: Case(When(where, then=value), default=F(name)) for name, value in values.items()}
 
 
-def following_sql(has_ended: str, *, notifies: bool) -> str:
+def dependent_columns_sql(has_ended: str, *, notifies: bool) -> str:
     """Return ``dependent_columns`` as a SET clause for rows ``j`` with ``has_ended``. Bind ``PARAMETERS``."""
-    awaited = _notifying("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
-    return f"awaited = {awaited}, latching = {_flagging('j.', has_ended)}"
+    awaited = _notify_waiters_sql("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
+    return f"awaited = {awaited}, latching = {_latching_flag_sql('j.', has_ended)}"
 
 
-PARAMETERS = {"ended": notify.ENDED}
+PARAMETERS = {"ended": notify.JOB_ENDED_CHANNEL}
 
 
-def _flagging(row: str, has_ended: str) -> str:
+def _latching_flag_sql(row: str, has_ended: str) -> str:
     return f"CASE WHEN {row}latching IS NOT NULL AND ({has_ended}) THEN {MUST_UNBLOCK} ELSE {row}latching END"
 
 
-def _notifying(channel: str, row: str, has_ended: str) -> str:
+def _notify_waiters_sql(channel: str, row: str, has_ended: str) -> str:
     # pg_notify never returns NULL, so this one expression sends the notification and clears ``awaited``.
     sent = f"pg_notify({channel}, CAST({row}id AS text)) IS NULL"
     return f"CASE WHEN {row}awaited AND ({has_ended}) THEN {sent} ELSE {row}awaited END"
 
 
-def decided(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
+def columns_for_decision(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
     """Return the column values that end a lease and apply a decision, which may also end the job."""
     has_ended = decision.state.is_terminal
     values: dict[str, Any] = {
@@ -69,16 +71,16 @@ def decided(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
         "state": decision.state.value,
     }
     if decision.due_in is not None:
-        values["due_at"] = clock.after(at, decision.due_in)
-    return values | following(using) if has_ended else values
+        values["due_at"] = clock.add_seconds(at, decision.due_in)
+    return values | dependent_columns(using) if has_ended else values
 
 
-def ended(state: JobState, cause: str, at: datetime | Expression, using: str) -> dict[str, Any]:
+def columns_for_end(state: JobState, cause: str, at: datetime | Expression, using: str) -> dict[str, Any]:
     """Return the columns that end a job without an attempt."""
-    return {"state": state.value, "finished_at": at, "cause": cause, **following(using)}
+    return {"state": state.value, "finished_at": at, "cause": cause, **dependent_columns(using)}
 
 
-def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
+def columns_for_cancel(where: Q, at: Any, *, using: str) -> dict[str, Any]:
     """Return the columns that cancel the rows that match ``where``, and leave the others alone.
 
     Put these last in the UPDATE, because MySQL assigns from left to right.
@@ -88,21 +90,21 @@ def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
         "cause": Case(
             When(where, then=Value(CANCEL_CAUSE)), default=F("cause"), output_field=ExactTextField()
         ),
-        **following(using, where),
+        **dependent_columns(using, where),
         "state": Case(
             When(where, then=Value(CANCELLED)), default=F("state"), output_field=SmallIntegerField()
         ),
     }
 
 
-def discarding(at: Any, using: str, *, done: bool) -> dict[str, Any]:
+def columns_for_discard(at: Any, using: str, *, done: bool) -> dict[str, Any]:
     """Return the columns that discard a job. ``finished_at`` is reset, so that it isn't pruned right away."""
     return {
         "state": CANCELLED,
         "finished_at": at,
         "started_at": None,  # otherwise the time until the discard would count as run time
         "cause": Concat(Value(DONE_CAUSE if done else DISCARD_CAUSE), "cause", output_field=ExactTextField()),
-        **following(using),
+        **dependent_columns(using),
     }
 
 
@@ -118,7 +120,7 @@ def cancel_expired(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list
     if not job_ids:
         return []
     jobs = Job.objects.using(using).filter(pk__in=job_ids, expires_at__lte=at)
-    jobs.filter(state__in=PENDING).update(**ended(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
+    jobs.filter(state__in=PENDING).update(**columns_for_end(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
     # Read back which ones we cancelled: without row locks, somebody else may have changed a job first.
     cancelled = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
     return list(starmap(ExpiredJob, cancelled.values_list("pk", "name")))

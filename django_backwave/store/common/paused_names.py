@@ -16,11 +16,11 @@ from django.db.models import QuerySet
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.models import Job
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.store.database import clock
 
 #: How many jobs per priority one claim examines.
-WINDOW = 1000
+WINDOW_SIZE = 1000
 
 #: The lookups that select one range of the claim's index.
 type IndexRange = dict[str, datetime | UUID]
@@ -64,17 +64,19 @@ def find_windows(
     begun = {position.priority: position for position in start_after}
     windows = {}
     for priority in priorities:
-        due = queue.filter(priority=priority, due_at__lte=clock.statement(using, now))
+        due = queue.filter(priority=priority, due_at__lte=clock.statement_time(using, now))
         after = begun.get(priority)
-        windows[priority] = Window(after=after, end=_end(due, priority, after))
+        windows[priority] = Window(after=after, end=_find_window_end(due, priority, after))
     return Windows(names=tuple(names), by_priority=windows)
 
 
-def _end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
+def _find_window_end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
     """Return the position of the ``WINDOW_SIZE``-th due job beyond ``after``, or None if there are fewer."""
-    room = WINDOW
+    room = WINDOW_SIZE
     for index_range in _index_ranges(after, None):
-        positions = due.filter(**index_range).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
+        positions = (
+            due.filter(**index_range).order_by(timestamp_order("due_at"), "pk").values_list("due_at", "pk")
+        )
         for at, job_id in positions[room - 1 : room]:
             return QueuePosition(priority, to_utc(at), job_id)
         room -= positions[:room].count()

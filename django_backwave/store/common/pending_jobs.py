@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from django_backwave.core.states import READY, WAITING
 from django_backwave.models import Job
-from django_backwave.models.readable import Readable, require
+from django_backwave.models.readable import Readable, require_readable
 
 
 def waiting_jobs(using: str) -> Readable[Job]:
@@ -12,7 +12,7 @@ def waiting_jobs(using: str) -> Readable[Job]:
     return Job.objects.using(using).filter(state=WAITING)
 
 
-def in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
+def jobs_in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
     """Return the jobs of a lane, in the order in which they start."""
     return waiting_jobs(using).filter(queue=queue, lane=lane).order_by("-priority", "due_at", "pk")
 
@@ -22,12 +22,12 @@ def ready_jobs(using: str) -> Readable[Job]:
     return Job.objects.using(using).filter(state=READY)
 
 
-def priorities(queue: str, using: str) -> Iterator[int]:
+def ready_priorities(queue: str, using: str) -> Iterator[int]:
     """Yield the distinct priorities of a queue's ready jobs, highest first, with one index lookup each."""
     jobs = ready_jobs(using).filter(queue=queue).order_by("-priority").values_list("priority", flat=True)
     priority = jobs.first()
     while priority is not None:
-        require(isinstance(priority, int))
+        require_readable(isinstance(priority, int))
         yield priority
         priority = jobs.filter(priority__lt=priority).first()
 
@@ -40,6 +40,6 @@ def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
     names = ready_jobs(using).order_by("queue").values_list("queue", flat=True)
     name = names.first()
     while name is not None:
-        require(isinstance(name, str))
+        require_readable(isinstance(name, str))
         yield name
         name = names.filter(queue__gt=name).first()

@@ -7,7 +7,7 @@ from django_backwave.core.operation import DELIVERED, SUCCEEDED_AND_PRUNED
 from django_backwave.models import Operation
 
 
-def succeeded(job_ids: Collection[UUID], *, deliveries: bool = True, using: str) -> set[UUID]:
+def find_succeeded(job_ids: Collection[UUID], *, deliveries: bool = True, using: str) -> set[UUID]:
     """Return the pruned jobs among these ids that are known to have succeeded. Records last about a day."""
     digests = [SUCCEEDED_AND_PRUNED, DELIVERED] if deliveries else [SUCCEEDED_AND_PRUNED]
     rows = Operation.objects.using(using).filter(pk__in=job_ids, digest__in=digests)

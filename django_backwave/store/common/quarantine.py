@@ -14,24 +14,24 @@ from django.db import connections
 from django.db.models import Case, F, Field, FloatField, Func, IntegerField, Max, Q, When
 from django.db.models.expressions import RawSQL
 
-from django_backwave.base.internal_signals import GivenUp, given_up
+from django_backwave.base.internal_signals import GivenUpJob, job_given_up
 from django_backwave.core.states import PENDING, RUNNING, JobState
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField, JSONTextField
-from django_backwave.models.readable import Unreadable, at_risk, is_unreadable
+from django_backwave.models.readable import Unreadable, corruptible_fields, is_unreadable_error
 from django_backwave.store.common import end_columns
-from django_backwave.store.common.reactions import react
+from django_backwave.store.common.reactions import enqueue_reactions
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import write_transaction
 
 logger = get_logger("store")
 
 #: How many jobs are quarantined before the failed read is retried.
-SLICE = 100
+BATCH_SIZE = 100
 
 #: How many characters of an unreadable value are quoted in the job's cause.
-SHOWN = 100
+MAX_QUOTED_CHARS = 100
 
 
 def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
@@ -48,13 +48,13 @@ def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, R
                 return read(*args, **options)
             except Exception as error:
                 where: Any = {name: options[name] for name in ("dead", "using", "now") if name in options}
-                if not is_unreadable(error) or not set_aside(**where):
+                if not is_unreadable_error(error) or not quarantine_unreadable_jobs(**where):
                     raise
 
     return reading
 
 
-class Row(NamedTuple):
+class UnreadableJob(NamedTuple):
     """An unreadable job. ``address`` locates its row even if the id is malformed.
 
     ``texts`` maps each unreadable field to its raw value as a string.
@@ -65,35 +65,35 @@ class Row(NamedTuple):
     texts: dict[Any, str]
 
 
-def find(where: Q, limit: int, *, using: str) -> list[Row]:
+def find_unreadable(where: Q, limit: int, *, using: str) -> list[UnreadableJob]:
     """Return up to ``limit`` unreadable jobs that match a condition."""
-    fields = at_risk(Job._meta.concrete_fields, using)
+    fields = corruptible_fields(Job._meta.concrete_fields, using)
     if not fields:
         return []
     kind = "BLOB" if connections[using].vendor == "sqlite" else "CHAR"
     raw = partial(Func, template=f"CAST(%(expressions)s AS {kind})", output_field=Field())
     bad = [Case(When(Unreadable(field.name), then=raw(field.name))) for field in fields]
-    jobs = _addressed(using).filter(where, Unreadable(*(field.name for field in fields)))
+    jobs = _jobs_with_locator(using).filter(where, Unreadable(*(field.name for field in fields)))
     return [
-        Row(
+        UnreadableJob(
             address,
-            _text(id),
-            {key: _text(it) for key, it in zip(fields, values, strict=True) if it is not None},
+            _to_string(id),
+            {key: _to_string(it) for key, it in zip(fields, values, strict=True) if it is not None},
         )
         for address, id, *values in jobs.values_list("address", raw("id"), *bad)[:limit]
     ]
 
 
-def _addressed(using: str) -> Any:
+def _jobs_with_locator(using: str) -> Any:
     address = RawSQL("rowid", ()) if connections[using].vendor == "sqlite" else F("pk")
     return Job.objects.using(using).annotate(address=address)
 
 
-def _text(value: object) -> str:
+def _to_string(value: object) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def set_aside(*, dead: str | None = None, using: str, now: datetime | None = None) -> int:
+def quarantine_unreadable_jobs(*, dead: str | None = None, using: str, now: datetime | None = None) -> int:
     """Quarantine a batch of unreadable jobs that are not running under a live lease, and return how many.
 
     Finished jobs are left alone, unless their id is malformed: such a row gets a new id.
@@ -101,31 +101,34 @@ def set_aside(*, dead: str | None = None, using: str, now: datetime | None = Non
     at = clock.read(using, now)
     lease_is_lost = Q(lease_expires_at__lte=at) | (Q(worker=dead) if dead else Q())
     eligible = Q(state__in=PENDING) | Q(lease_is_lost, state=RUNNING)
-    if at_risk([Job._meta.pk], using):
+    if corruptible_fields([Job._meta.pk], using):
         eligible |= Q(Unreadable("id"))
-    return sum(_quarantine(row, eligible, at, using) for row in find(eligible, SLICE, using=using))
+    return sum(
+        _quarantine_row(row, eligible, at, using)
+        for row in find_unreadable(eligible, BATCH_SIZE, using=using)
+    )
 
 
-def _quarantine(row: Row, eligible: Q, at: datetime, using: str) -> int:
-    old = ", ".join(f"{field.name} ({text[:SHOWN]!a})" for field, text in row.texts.items())
-    values = {field.name: _instead(field, row, at, using) for field in row.texts}
+def _quarantine_row(row: UnreadableJob, eligible: Q, at: datetime, using: str) -> int:
+    old = ", ".join(f"{field.name} ({text[:MAX_QUOTED_CHARS]!a})" for field, text in row.texts.items())
+    values = {field.name: _replacement_value(field, row, at, using) for field in row.texts}
     values |= {"worker": "", "lease_expires_at": None}
-    values |= end_columns.ended(
+    values |= end_columns.columns_for_end(
         JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using
     )
-    with writing(using):
-        count: int = _addressed(using).filter(eligible, address=row.address).update(**values)
+    with write_transaction(using):
+        count: int = _jobs_with_locator(using).filter(eligible, address=row.address).update(**values)
         if count:
-            react([values.get("id") or UUID(row.id)], using=using, now=at)
+            enqueue_reactions([values.get("id") or UUID(row.id)], using=using, now=at)
     if count:
         columns = ",".join(field.name for field in row.texts)
         logger.warning("action=set_aside job=%s columns=%s: they cannot be read", row.id, columns)
-        job = GivenUp(id=str(row.id), name="a job", outcome="unreadable", cause=f"cannot read {columns}")
-        given_up.send_robust(None, job=job)
+        job = GivenUpJob(id=str(row.id), name="a job", outcome="unreadable", cause=f"cannot read {columns}")
+        job_given_up.send_robust(None, job=job)
     return count
 
 
-def _instead(field: Any, row: Row, at: datetime, using: str) -> Any:
+def _replacement_value(field: Any, row: UnreadableJob, at: datetime, using: str) -> Any:
     """Return the value that replaces an unreadable one."""
     if field.name == "attempt" and Job._meta.pk not in row.texts:
         # The fence relies on the attempt number never falling below one in the job's history.

@@ -17,7 +17,7 @@ from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.work import IS_REACTION, NewJob, from_json
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
-from django_backwave.models.readable import Unreadable, at_risk
+from django_backwave.models.readable import Unreadable, corruptible_fields
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
@@ -25,7 +25,7 @@ from django_backwave.store.database.failpoint import failpoint
 logger = get_logger("store")
 
 
-def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> None:
+def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> None:
     """Enqueue the reactions of jobs that this transaction has just dead-lettered or quarantined."""
     if not job_ids:
         return
@@ -33,27 +33,27 @@ def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None)
     # Read an unreadable value as NULL, so that it blocks neither the job's outcome nor the other reaction.
     own, headers = (
         Case(When(Unreadable(name), then=None), default=Job.as_stored(name), output_field=TextField())
-        if at_risk([Job._meta.get_field(name)], using)
+        if corruptible_fields([Job._meta.get_field(name)], using)
         else Job.as_stored(name)
         for name in ("reaction", "headers")
     )
     new = [
         job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=job_headers)
         for pk, text, job_headers in dead.values_list("pk", own, headers)
-        for job in _reactions(pk, text)
+        for job in _build_reactions(pk, text)
     ]
     if new:
         at = clock.read(using, now)
         Job.objects.using(using).bulk_create(Job(**Job.values_of(job, at)) for job in new)
         insert_tags({job.id: job.tags for job in new}, using=using)
         failpoint("react: jobs written")
-        notify.wake({job.queue for job in new}, using=using)
+        notify.wake_workers({job.queue for job in new}, using=using)
 
 
-def _reactions(job_id: UUID, own: str | None) -> list[NewJob]:
+def _build_reactions(job_id: UUID, own: str | None) -> list[NewJob]:
     """Return the project-wide reaction and the job's own. If both have the same job name, the job's wins."""
     found = {}
-    for source in (for_all, lambda: own):
+    for source in (project_wide_reaction, lambda: own):
         try:
             if text := source():
                 job = from_json(new_id(), decode_json(text))
@@ -63,7 +63,7 @@ def _reactions(job_id: UUID, own: str | None) -> list[NewJob]:
     return list(found.values())
 
 
-def for_all() -> str | None:
+def project_wide_reaction() -> str | None:
     """Return the ``ON_DEAD_LETTER`` reaction, encoded as in a job's row. Raises ImproperlyConfigured."""
     path = conf.value("ON_DEAD_LETTER")
     try:

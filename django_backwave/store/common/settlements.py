@@ -51,14 +51,14 @@ class Settlement(NamedTuple):
     def started_at(self) -> datetime | None:
         """When the handler started, by the database's clock."""
         after = self.report.started_after
-        return None if after is None else clock.after(self.report.job.claimed_at, after)
+        return None if after is None else clock.add_seconds(self.report.job.claimed_at, after)
 
-    def bare(self) -> Settlement:
+    def without_extras(self) -> Settlement:
         """Return a copy without the attempt row, tags and progress, for when the database rejects them."""
         return self._replace(recorded=False, tags=(), progress=None)
 
 
-def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
+def build_settlement(report: Report, *, unroutable_grace: float) -> Settlement:
     """Decide what to write for a report."""
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
@@ -94,7 +94,7 @@ class _AttemptRow(NamedTuple):
     traceback: str = ""
 
     @classmethod
-    def of(cls, settlement: Settlement, worker: str, at: datetime) -> _AttemptRow:
+    def from_settlement(cls, settlement: Settlement, worker: str, at: datetime) -> _AttemptRow:
         error, outcome = settlement.decision.error, settlement.decision.outcome.value
         texts = (error.class_path, error.message, error.traceback) if error else ()
         numbers = settlement.key.attempt, 0 if settlement.unstarted else settlement.report.job.start_number
@@ -112,16 +112,18 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
                 attempts.filter(number__lt=oldest_kept).delete()
 
 
-def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
+def job_update_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
     """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
     decision = group[0].decision
     now = Value(at, output_field=InstantField())
     # A job in a lane may have waited for its limit, and that wait doesn't count as lateness.
     first_due = Coalesce("first_due_at", Case(When(lane=None, then="due_at"), default=now))
     values = {
-        "first_due_at": first_due if decision.stays_late else None,  # before due_at: MySQL assigns in order
-        **end_columns.decided(decision, at, using),
-        "output": _output(group[0]),
+        "first_due_at": first_due
+        if decision.keeps_first_due_time
+        else None,  # before due_at: MySQL assigns in order
+        **end_columns.columns_for_decision(decision, at, using),
+        "output": _encoded_output(group[0]),
         "unroutable_since": Coalesce("unroutable_since", now) if decision.unroutable else None,
     }
     if decision.keeps_cause:
@@ -132,13 +134,13 @@ def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, A
     if starts:
         values["started_at"] = ValueByKey("started_at", starts)
     if any(each.decision.output != decision.output for each in group):
-        values["output"] = ValueByKey("output", {each.job_id: _output(each) for each in group})
+        values["output"] = ValueByKey("output", {each.job_id: _encoded_output(each) for each in group})
     if group[0].progress is not None:
         values["progress"] = EncodedJSON(group[0].progress)
     return values
 
 
-def _output(settlement: Settlement) -> EncodedJSON | None:
+def _encoded_output(settlement: Settlement) -> EncodedJSON | None:
     return None if settlement.decision.output is None else EncodedJSON(settlement.decision.output)
 
 
@@ -146,16 +148,16 @@ def write_history(
     matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
 ) -> None:
     """Insert the attempts and tags of settlements that passed the fence. ``stage`` names the failpoints."""
-    rows = [_AttemptRow.of(each, worker, at) for each in matched if each.recorded]
+    rows = [_AttemptRow.from_settlement(each, worker, at) for each in matched if each.recorded]
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
     failpoint(f"{stage}: history written")
     insert_tags({each.job_id: each.tags for each in matched if each.tags}, using=using)
     failpoint(f"{stage}: tags written")
-    trim(matched, {settlement.key for settlement in matched}, using=using)
+    trim_history(matched, {settlement.key for settlement in matched}, using=using)
 
 
-def trim(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
+def trim_history(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
     """Delete the oldest attempts and tags of jobs that have too many. A first attempt needs no trimming."""
     trim_attempts(matched, using=using)
     tagged = (settlement for settlement in settlements if settlement.tags and settlement.key in matched)

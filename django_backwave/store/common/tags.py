@@ -10,17 +10,17 @@ from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
 
 #: Key and value; a label has an empty key.
-type Pair = tuple[str, str]
+type TagPair = tuple[str, str]
 
 #: Rows per INSERT.
-BATCH = 500
+BATCH_SIZE = 500
 
 
-def insert_tags(tags: Mapping[UUID, Sequence[Pair]], *, using: str) -> None:
+def insert_tags(tags: Mapping[UUID, Sequence[TagPair]], *, using: str) -> None:
     """Insert jobs' tags in the caller's transaction, and skip those that a job already has."""
     rows = [Tag(job_id=job_id, key=key, value=value) for job_id in tags for key, value in tags[job_id]]
     if rows:
-        Tag.objects.using(using).bulk_create(rows, batch_size=BATCH, ignore_conflicts=True)
+        Tag.objects.using(using).bulk_create(rows, batch_size=BATCH_SIZE, ignore_conflicts=True)
 
 
 def trim_tags(job_ids: Iterable[UUID], *, using: str) -> None:
@@ -33,24 +33,24 @@ def trim_tags(job_ids: Iterable[UUID], *, using: str) -> None:
             tags.filter(pk__in=oldest).delete()
 
 
-def tagged(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
+def find_jobs_by_tag(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
     """Return the ids of up to ``limit`` jobs with a tag, newest first. This reads a single index range."""
     tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
 
 
-def tagged_by_value(key: str, values: Collection[str], *, each: int, using: str) -> list[UUID]:
+def find_jobs_by_tag_values(key: str, values: Collection[str], *, each: int, using: str) -> list[UUID]:
     """Return the ids of the newest jobs tagged with ``key`` and one of ``values``, ``each`` per value."""
     place = Window(RowNumber(), partition_by="value", order_by="-job_id")
     tags = Tag.objects.using(using).filter(key=key, value__in=values).annotate(place=place)
     return list(tags.filter(place__lte=each).values_list("job_id", flat=True))
 
 
-def any_tag() -> Subquery:
+def any_tag_subquery() -> Subquery:
     """Return a subquery for the id of any one tag of a job. NULL lets callers skip reading its tags."""
     return Subquery(Tag.objects.filter(job_id=OuterRef("pk")).values("pk")[:1])
 
 
-def ids_with(key: str, value: str) -> Subquery:
+def tagged_ids_subquery(key: str, value: str) -> Subquery:
     """Return the ids of all jobs with a tag, for a query of jobs."""
     return Subquery(Tag.objects.filter(key=key, value=value).values("job_id"))

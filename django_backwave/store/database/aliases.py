@@ -8,7 +8,7 @@ from django_backwave import conf
 VENDORS = ("postgresql", "mysql", "sqlite")
 
 
-def watched() -> list[str]:
+def aliases_with_jobs() -> list[str]:
     """Return one alias for each database that may hold jobs, starting with the main jobs database."""
     from django_backwave.models import Job  # this module may load before the models
 
@@ -16,16 +16,16 @@ def watched() -> list[str]:
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
     for alias in (conf.jobs_database(), *others, *(conf.job_databases() if conf.shards() else ())):
         if connections[alias].vendor in VENDORS:
-            found.setdefault(address_of(alias), alias)
+            found.setdefault(database_identity(alias), alias)
     return list(found.values())
 
 
-def address_of(alias: str) -> str:
+def database_identity(alias: str) -> str:
     """Return a string that is equal for two aliases of the same database."""
     return repr([connections[alias].settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])
 
 
-def has_the_rows_of(alias: str, primary: str) -> bool:
+def is_alias_or_replica_of(alias: str, primary: str) -> bool:
     """Whether an alias is a declared replica of another, or a second name for it."""
     mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
-    return mirrored == primary or address_of(alias) == address_of(primary)
+    return mirrored == primary or database_identity(alias) == database_identity(primary)

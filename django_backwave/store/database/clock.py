@@ -17,14 +17,14 @@ from django.db import connections
 from django.db.models import Expression, Func, Value
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.models.fields import InstantField
 
 #: Replaces the databases' clocks in tests.
 _virtual_now: Callable[[str], datetime] | None = None
 
 
-class _Instant(Func):
+class _CurrentTimestamp(Func):
     """The time at which the database evaluates the expression."""
 
     function = "CLOCK_TIMESTAMP"
@@ -41,13 +41,13 @@ class _Instant(Func):
         return "UTC_TIMESTAMP(6)", []
 
 
-class _Statement(_Instant):
+class _StatementTimestamp(_CurrentTimestamp):
     """The time at which the statement began."""
 
     function = "STATEMENT_TIMESTAMP"
 
 
-class Later(Func):
+class AfterStatementStart(Func):
     """A timestamp that is a given number of microseconds after the statement began. Not for SQLite."""
 
     template = "(STATEMENT_TIMESTAMP() + %(expressions)s * INTERVAL '1 microsecond')"
@@ -61,56 +61,58 @@ class Later(Func):
 
 
 #: A timestamp. For a compiled statement it may also be an offset from the time at which the statement begins.
-type When = datetime | timedelta
+type TimeOrOffset = datetime | timedelta
 
 
-class Now(timedelta):
+class ZeroOffset(timedelta):
     """An offset of zero from the statement's start. It has its own type, so that the SQL adds nothing."""
 
 
-def for_insert(using: str, now: datetime | None = None) -> When:
+def now_for_insert(using: str, now: datetime | None = None) -> TimeOrOffset:
     """Return "now" for a compiled INSERT. Saves a query if the INSERT can return the database's time."""
     connection = connections[using]
     is_real = now is None and _virtual_now is None and connection.vendor != "sqlite"
-    return Now() if is_real and connection.features.can_return_columns_from_insert else read(using, now)
+    return (
+        ZeroOffset() if is_real and connection.features.can_return_columns_from_insert else read(using, now)
+    )
 
 
-def instant(using: str, now: datetime | None = None) -> Expression:
+def current_time(using: str, now: datetime | None = None) -> Expression:
     """Return an expression for the exact current time: for the fence, lease expiries and history rows."""
-    return _expression(_INSTANT, using, now)
+    return _real_or_virtual(_CURRENT_TIME, using, now)
 
 
-def statement(using: str, now: datetime | None = None) -> Expression:
+def statement_time(using: str, now: datetime | None = None) -> Expression:
     """Return an expression for the statement's start time, which an index can use in range conditions."""
-    return _expression(STATEMENT, using, now)
+    return _real_or_virtual(STATEMENT_TIME, using, now)
 
 
-_INSTANT = _Instant()
-STATEMENT = _Statement()
+_CURRENT_TIME = _CurrentTimestamp()
+STATEMENT_TIME = _StatementTimestamp()
 
 
-def _expression(real: Expression, using: str, now: datetime | None) -> Expression:
+def _real_or_virtual(real: Expression, using: str, now: datetime | None) -> Expression:
     if now is None and _virtual_now is not None:
         now = _virtual_now(using)
     if now is None and connections[using].vendor != "sqlite":
         return real
-    return Value(now or _local(), output_field=InstantField())
+    return Value(now or _host_now(), output_field=InstantField())
 
 
-def instant_sql(now: datetime | None) -> str:
+def current_time_sql(now: datetime | None) -> str:
     """Return PostgreSQL's SQL for the exact current time, or the parameter ``%(now)s`` for a virtual time."""
     return "clock_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
-def moment_sql(now: datetime | None) -> str:
+def shared_time_sql(now: datetime | None) -> str:
     """Return PostgreSQL's SQL for the current time, evaluated once for all rows of a statement.
 
     Use this in statements that never wait for a lock, so that all their rows get the same timestamp.
     """
-    return "(SELECT clock_timestamp())" if now is None else instant_sql(now)
+    return "(SELECT clock_timestamp())" if now is None else current_time_sql(now)
 
 
-def statement_sql(now: datetime | None) -> str:
+def statement_time_sql(now: datetime | None) -> str:
     """Return PostgreSQL's SQL for the statement's start time, for range conditions."""
     return "statement_timestamp()" if now is None else "%(now)s::timestamptz"
 
@@ -119,14 +121,14 @@ def read(using: str, now: datetime | None = None) -> datetime:
     """Return the database's time as an aware datetime in UTC."""
     if now is None and _virtual_now is not None:
         return _virtual_now(using)
-    if now is not None or (sql := reading_sql(using)) is None:
-        return _local() if now is None else to_utc(now)
+    if now is not None or (sql := time_column_sql(using)) is None:
+        return _host_now() if now is None else to_utc(now)
     with connections[using].cursor() as cursor:
         cursor.execute(f"SELECT {sql}")
-        return of_reading(cursor.fetchone()[0])
+        return parse_time_column(cursor.fetchone()[0])
 
 
-def reading_sql(using: str) -> str | None:
+def time_column_sql(using: str) -> str | None:
     """Return the SELECT expression for the database's time, or None if ``read`` needs no query."""
     vendor = connections[using].vendor
     if vendor == "sqlite" or _virtual_now is not None:
@@ -134,7 +136,7 @@ def reading_sql(using: str) -> str | None:
     return "extract(epoch FROM clock_timestamp())" if vendor == "postgresql" else "UTC_TIMESTAMP(6)"
 
 
-def of_reading(value: Any) -> datetime:
+def parse_time_column(value: Any) -> datetime:
     """Convert a value selected with ``time_column_sql`` to an aware datetime."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
@@ -142,7 +144,7 @@ def of_reading(value: Any) -> datetime:
 
 
 @contextmanager
-def virtual(source: Callable[[str], datetime] | None) -> Iterator[None]:
+def use_virtual_clock(source: Callable[[str], datetime] | None) -> Iterator[None]:
     """Replace the databases' clocks in this process with a function, or restore them with None.
 
     PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's store functions.
@@ -160,9 +162,9 @@ def is_virtual() -> bool:
     return _virtual_now is not None
 
 
-def ahead(using: str) -> float:
+def host_clock_skew(using: str) -> float:
     """Return the seconds by which this host's clock is provably ahead of the database's (< 0: behind)."""
-    host_before, database_time, host_after = _local(), read(using), _local()
+    host_before, database_time, host_after = _host_now(), read(using), _host_now()
     if host_before > database_time:
         return (host_before - database_time).total_seconds()
     return min(0.0, (host_after - database_time).total_seconds())
@@ -170,23 +172,23 @@ def ahead(using: str) -> float:
 
 #: PostgreSQL's SQL for a job's lease duration, clamped so that a manually edited row can't stop a worker.
 #: PostgreSQL treats NaN as the largest number.
-LEASE = f"LEAST(GREATEST(COALESCE(j.lease_seconds, %(lease)s), 0), {LONGEST:f})"
+LEASE_SECONDS_SQL = f"LEAST(GREATEST(COALESCE(j.lease_seconds, %(lease)s), 0), {MAX_SECONDS:f})"
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def _local() -> datetime:
+def _host_now() -> datetime:
     return datetime.now(UTC)
 
 
-def after(start: datetime, seconds: float) -> datetime:
+def add_seconds(start: datetime, seconds: float) -> datetime:
     """Return ``start`` plus a number of seconds, which is clamped as in ``clamped_timedelta``."""
-    return to_utc(start) + span(seconds)
+    return to_utc(start) + clamped_timedelta(seconds)
 
 
-def span(seconds: float) -> timedelta:
-    """Return seconds as a timedelta, clamped to plus or minus ``LONGEST``. NaN gives ``LONGEST``."""
-    return timedelta(seconds=max(-LONGEST, min(LONGEST, seconds)))
+def clamped_timedelta(seconds: float) -> timedelta:
+    """Return seconds as a timedelta, clamped to plus or minus ``MAX_SECONDS``. NaN gives ``MAX_SECONDS``."""
+    return timedelta(seconds=max(-MAX_SECONDS, min(MAX_SECONDS, seconds)))
 
 
 def monotonic() -> float:
@@ -194,6 +196,6 @@ def monotonic() -> float:
     return time.monotonic()
 
 
-def chance() -> float:
+def random_fraction() -> float:
     """Return a random number in [0, 1) for jitter. It is not suitable for secrets."""
     return random.random()  # noqa: S311

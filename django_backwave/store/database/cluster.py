@@ -11,15 +11,17 @@ from typing import NamedTuple
 from django.db import connections
 
 #: The minimum time between the two readings of Galera's commit counters.
-WATCH = 3.0
+MIN_SAMPLE_SECONDS = 3.0
 
 #: Parts of the warnings about several writing nodes: the risk, and the remedies.
-HARM = "jobs that come after others may start minutes late, and an enqueue may abort its caller's transaction"
-ONE_PRIMARY = "Put the group into single-primary mode."
-ONE_NODE = "Send all writes to one node, through a proxy that keeps the others in reserve."
+MULTI_WRITER_RISK = (
+    "jobs that come after others may start minutes late, and an enqueue may abort its caller's transaction"
+)
+SINGLE_PRIMARY_ADVICE = "Put the group into single-primary mode."
+SINGLE_NODE_ADVICE = "Send all writes to one node, through a proxy that keeps the others in reserve."
 
-_VARIABLES = ("wsrep_on", "group_replication_group_name", "group_replication_single_primary_mode")
-_NODE = ("wsrep_gcomm_uuid", "wsrep_cluster_conf_id", "uptime", "uptime_since_flush_status")
+_CLUSTER_VARIABLES = ("wsrep_on", "group_replication_group_name", "group_replication_single_primary_mode")
+_EPOCH_STATUS_NAMES = ("wsrep_gcomm_uuid", "wsrep_cluster_conf_id", "uptime", "uptime_since_flush_status")
 
 
 class Cluster(Enum):
@@ -29,7 +31,7 @@ class Cluster(Enum):
     GALERA = auto()
 
 
-class Commits(NamedTuple):
+class RemoteCommitBounds(NamedTuple):
     """Bounds for how many commits other Galera nodes have made, counted from an arbitrary zero.
 
     The counts are comparable only within one ``epoch``. The epoch changes when the connection reaches another
@@ -41,37 +43,37 @@ class Commits(NamedTuple):
     most: int
 
 
-def takes_writes(using: str) -> bool:
+def is_writable(using: str) -> bool:
     """Whether a connection to PostgreSQL, MySQL or MariaDB may write."""
     if connections[using].vendor == "mysql":
         names = ("read_only", "transaction_read_only", "tx_read_only")
-        return set(_show("VARIABLES", names, using, scope="SESSION").values()) <= {"OFF"}
+        return set(_run_show("VARIABLES", names, using, scope="SESSION").values()) <= {"OFF"}
     with connections[using].cursor() as cursor:
         cursor.execute("SHOW transaction_read_only")
         return bool(cursor.fetchone()[0] == "off")
 
 
-def cluster_of(using: str) -> Cluster | None:
+def detect_cluster(using: str) -> Cluster | None:
     """Return the kind of cluster, if it can have several writers. Only MySQL and MariaDB are asked."""
     if connections[using].vendor != "mysql":
         return None
-    found = _show("VARIABLES", _VARIABLES, using)
+    found = _run_show("VARIABLES", _CLUSTER_VARIABLES, using)
     if found.get("group_replication_group_name") and found["group_replication_single_primary_mode"] == "OFF":
         return Cluster.MULTI_PRIMARY_GROUP
     return Cluster.GALERA if found.get("wsrep_on") == "ON" else None
 
 
 @cache
-def compares_writes(using: str) -> bool:
+def is_cluster_node(using: str) -> bool:
     """Whether the server is a Galera or Group Replication node. Across nodes, only written rows conflict."""
     connection = connections[using]
     # Bypass Django's query log, or a user's assertNumQueries would depend on which test runs first.
     with connection.wrap_database_errors, closing(connection.create_cursor()) as cursor:
-        cursor.execute("SHOW GLOBAL VARIABLES WHERE Variable_name IN (%s, %s)", _VARIABLES[:2])
+        cursor.execute("SHOW GLOBAL VARIABLES WHERE Variable_name IN (%s, %s)", _CLUSTER_VARIABLES[:2])
         return any(value not in ("OFF", "", None) for _, value in cursor.fetchall())
 
 
-def commits(using: str) -> Commits | None:
+def read_remote_commits(using: str) -> RemoteCommitBounds | None:
     """Read a Galera node's counters. Returns None if it has none, or if the epoch changed during the read.
 
     The other nodes' commits are this node's total commits minus the commits that it has sent. But a node
@@ -80,17 +82,21 @@ def commits(using: str) -> Commits | None:
     """
     names = ("wsrep_replicated", "threads_running", "wsrep_last_committed", "wsrep_replicated")
     try:
-        answers = [_show("STATUS", (name, *_NODE), using) for name in names]
+        answers = [_run_show("STATUS", (name, *_EPOCH_STATUS_NAMES), using) for name in names]
         sent, running, committed, sent_after = (
             int(each[name]) for name, each in zip(names, answers, strict=True)
         )
         epoch, *others = {_epoch(each) for each in answers}
     except KeyError:
         return None
-    return None if others else Commits(epoch, least=committed - sent_after, most=committed - sent + running)
+    return (
+        None
+        if others
+        else RemoteCommitBounds(epoch, least=committed - sent_after, most=committed - sent + running)
+    )
 
 
-def by_others(before: Commits | None, after: Commits | None) -> int:
+def count_remote_commits(before: RemoteCommitBounds | None, after: RemoteCommitBounds | None) -> int:
     """Return how many commits other nodes have certainly made between two readings."""
     if before is None or after is None or before.epoch != after.epoch:
         return 0
@@ -98,11 +104,11 @@ def by_others(before: Commits | None, after: Commits | None) -> int:
 
 
 def _epoch(status: dict[str, str]) -> tuple[str, str, int]:
-    node, members, uptime, since_flush = (status[name] for name in _NODE)
+    node, members, uptime, since_flush = (status[name] for name in _EPOCH_STATUS_NAMES)
     return node, members, int(uptime) - int(since_flush)
 
 
-def _show(what: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
+def _run_show(what: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
     with connections[using].cursor() as cursor:
         listed = ", ".join(["%s"] * len(names))
         cursor.execute(f"SHOW {scope} {what} WHERE Variable_name IN ({listed})", names)

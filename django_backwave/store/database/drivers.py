@@ -3,7 +3,7 @@
 from typing import Any
 
 
-def unwrapped(raw: Any) -> Any:
+def unwrap_connection(raw: Any) -> Any:
     """Return the driver's own object for ``connection.connection``.
 
     An engine that pools with SQLAlchemy, such as django-db-connection-pool, makes a new wrapper at each
@@ -12,6 +12,6 @@ def unwrapped(raw: Any) -> Any:
     return getattr(raw, "driver_connection", raw)
 
 
-def is_borrowed(raw: Any) -> bool:
+def is_from_wrapper_pool(raw: Any) -> bool:
     """Whether ``connection.connection`` is a pool's wrapper, so that another thread may get it next."""
-    return unwrapped(raw) is not raw
+    return unwrap_connection(raw) is not raw

@@ -7,7 +7,7 @@ checks that the transaction was applied completely or not at all.
 from collections.abc import Callable
 
 #: All failpoints inside a transaction, so that a test can iterate over them.
-POINTS = (
+IN_TRANSACTION_POINTS = (
     "claim: group taken",
     "settle: rows written",
     "settle: history written",
@@ -47,7 +47,7 @@ POINTS = (
 )
 
 #: Failpoints between a commit (or a broker's confirm) and the next step. A crash there causes repeated work.
-BETWEEN = (
+AFTER_COMMIT_POINTS = (
     "deliver: enqueued",
     "publish: written",
     "publish: confirmed",
@@ -66,7 +66,7 @@ def failpoint(point: str) -> None:
 
 def arm(point: str, action: Callable[[], None]) -> None:
     """Call ``action`` whenever the code passes this point."""
-    if point not in POINTS + BETWEEN:
+    if point not in IN_TRANSACTION_POINTS + AFTER_COMMIT_POINTS:
         raise ValueError(f"there is no failpoint {point!r}")
     _armed[point] = action
 

@@ -14,10 +14,10 @@ from django_backwave.models.fields import InstantField
 from django_backwave.store.database import clock
 
 #: Marks the position of a list's parameters in the SQL, because their number differs from call to call.
-_MANY = "\0"
+_LIST_MARKER = "\0"
 
 #: The types that every driver accepts without conversion.
-_PLAIN = frozenset({str, int, float, bool})
+_PASSTHROUGH_TYPES = frozenset({str, int, float, bool})
 
 
 class _Microseconds(models.BigIntegerField):
@@ -39,87 +39,93 @@ _FIELDS: dict[type, Any] = {
 }
 
 
-class _Slot(models.Expression):
+class _Placeholder(models.Expression):
     """A placeholder for the value at index ``number``. With ``many``, that value is a list."""
 
     def __init__(self, number: int, kind: type, many: bool = False) -> None:
-        super().__init__(_FIELDS[_kind(kind) or kind])
-        self.number, self.many, self.plain = number, many, kind in _PLAIN and not many
+        super().__init__(_FIELDS[_scalar_type(kind) or kind])
+        self.number, self.many, self.plain = number, many, kind in _PASSTHROUGH_TYPES and not many
 
     def as_sql(self, *_: Any, **__: Any) -> Any:
-        return f"({_MANY})" if self.many else "%s", (self,)
+        return f"({_LIST_MARKER})" if self.many else "%s", (self,)
 
 
 @cache
-def _kind(given: type) -> type | None:
+def _scalar_type(given: type) -> type | None:
     """Return the supported base type as which a value is sent, or None if ``given`` is no scalar type."""
     return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
 
 
-def shape_of(given: Any, values: list[Any]) -> Hashable:
+def extract_shape(given: Any, values: list[Any]) -> Hashable:
     """Append an argument's values to ``values``, and return its shape: everything that the SQL depends on."""
     kind: type = type(given)
-    if _kind(kind):
+    if _scalar_type(kind):
         values.append(given)
         return kind
     if isinstance(given, dict):
         shapes: tuple[Any, ...] = tuple(map(type, given.values()))
-        if all(map(_kind, shapes)):  # fast path for a flat row, which saves thirty calls per enqueue
+        if all(map(_scalar_type, shapes)):  # fast path for a flat row, which saves thirty calls per enqueue
             values += given.values()
         else:
-            shapes = tuple([shape_of(each, values) for each in given.values()])
+            shapes = tuple([extract_shape(each, values) for each in given.values()])
         return "dict", tuple(given), shapes
     if isinstance(given, models.Expression):
-        return shape_of(given.value, values) if isinstance(given, models.Value) else given
+        return extract_shape(given.value, values) if isinstance(given, models.Value) else given
     if not isinstance(given, Collection) or isinstance(given, bytes):
         raise TypeError(f"a compiled statement takes no value of the type {type(given).__name__}")
     first = next(iter(given), None)
     if not given or isinstance(first, dict):
-        return "list", tuple([shape_of(each, values) for each in given])
+        return "list", tuple([extract_shape(each, values) for each in given])
     values.append(given)
-    return "many", shape_of(first, [])
+    return "many", extract_shape(first, [])
 
 
-def arguments(shapes: Iterable[Hashable]) -> list[Any]:
+def build_arguments(shapes: Iterable[Hashable]) -> list[Any]:
     """Return arguments of these shapes, with placeholders for their values."""
     numbers = count()
-    return [_slots(each, numbers) for each in shapes]
+    return [_build_argument(each, numbers) for each in shapes]
 
 
-def filled(sql: str, params: Sequence[Any], values: Sequence[Any], connection: Any) -> tuple[str, list[Any]]:
+def bind_values(
+    sql: str, params: Sequence[Any], values: Sequence[Any], connection: Any
+) -> tuple[str, list[Any]]:
     """Return SQL and its parameters, with a converted value in the place of each placeholder."""
     given = []
     for each in params:
-        if type(each) is not _Slot:
+        if type(each) is not _Placeholder:
             given.append(each)
         elif each.plain:
             given.append(values[each.number])
         elif each.many:
             convert = each.output_field.get_db_prep_value
             given += [convert(value, connection) for value in values[each.number]]
-            sql = sql.replace(_MANY, ", ".join(["%s"] * len(values[each.number])), 1)
+            sql = sql.replace(_LIST_MARKER, ", ".join(["%s"] * len(values[each.number])), 1)
         else:
             given.append(each.output_field.get_db_prep_value(values[each.number], connection))
     return sql, given
 
 
-def _slot(number: int, kind: type) -> models.Expression | None:
+def _scalar_placeholder(number: int, kind: type) -> models.Expression | None:
     if kind is NoneType:
         return None
-    if kind is clock.Now:
-        return clock.STATEMENT
-    return clock.Later(_Slot(number, kind)) if kind is timedelta else _Slot(number, kind)
+    if kind is clock.ZeroOffset:
+        return clock.STATEMENT_TIME
+    return (
+        clock.AfterStatementStart(_Placeholder(number, kind))
+        if kind is timedelta
+        else _Placeholder(number, kind)
+    )
 
 
-def _slots(shape: Any, numbers: Iterator[int]) -> Any:
+def _build_argument(shape: Any, numbers: Iterator[int]) -> Any:
     """Return an argument of this shape, with placeholders for its values."""
     match shape:
         case type():
-            return _slot(next(numbers), shape)
+            return _scalar_placeholder(next(numbers), shape)
         case ("many", kind):
-            return _Slot(next(numbers), kind, many=True)
+            return _Placeholder(next(numbers), kind, many=True)
         case ("dict", names, shapes):
-            return {name: _slots(each, numbers) for name, each in zip(names, shapes, strict=True)}
+            return {name: _build_argument(each, numbers) for name, each in zip(names, shapes, strict=True)}
         case ("list", shapes):
-            return [_slots(each, numbers) for each in shapes]
+            return [_build_argument(each, numbers) for each in shapes]
     return shape

@@ -12,24 +12,26 @@ from typing import Any
 from django.db import OperationalError, transaction
 from django.db.backends.signals import connection_created
 
-from django_backwave.store.database.errors import table_is_locked
+from django_backwave.store.database.errors import is_table_locked
 
-PAUSE = 2
+RETRY_MILLISECONDS = 2
 
 
-def wait_for_tables() -> None:
+def enable_table_lock_waits() -> None:
     """Make new connections to an in-memory database wait for locks, as they would with a database file."""
-    connection_created.connect(_prepare)
+    connection_created.connect(_install_retry_wrapper)
 
 
-def _prepare(connection: Any, **_: Any) -> None:
+def _install_retry_wrapper(connection: Any, **_: Any) -> None:
     in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
-    if in_memory and _patiently not in connection.execute_wrappers:
+    if in_memory and _retry_while_locked not in connection.execute_wrappers:
         # Insert at the front, because ``execute_wrapper()`` pops the last wrapper when it exits.
-        connection.execute_wrappers.insert(0, _patiently)
+        connection.execute_wrappers.insert(0, _retry_while_locked)
 
 
-def _patiently(run: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _retry_while_locked(
+    run: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
     """Retry a statement until it gets its locks. That is safe: SQLite locks before it changes any row."""
     connection = context["connection"]
     if sql in ("BEGIN", "BEGIN DEFERRED"):
@@ -45,12 +47,12 @@ def _patiently(run: Callable[..., Any], sql: str, params: Any, many: bool, conte
             try:
                 return run(sql, params, many, context)
             except OperationalError as error:
-                if not table_is_locked(error) or waited >= _timeout(connection):
+                if not is_table_locked(error) or waited >= _busy_timeout_ms(connection):
                     raise
-            time.sleep(PAUSE / 1000)
-            waited += PAUSE
+            time.sleep(RETRY_MILLISECONDS / 1000)
+            waited += RETRY_MILLISECONDS
 
 
-def _timeout(connection: Any) -> int:
+def _busy_timeout_ms(connection: Any) -> int:
     """Return the connection's busy timeout in milliseconds."""
     return int(connection.connection.execute("PRAGMA busy_timeout").fetchone()[0])

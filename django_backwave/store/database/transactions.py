@@ -19,17 +19,21 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import EnqueueOutcomeUnknown
-from django_backwave.store.database.errors import in_doubt, is_of_database
-from django_backwave.store.database.open_transactions import caller_has_transaction, is_of_test, needs_commit
+from django_backwave.store.database.errors import is_database_error, may_have_been_applied
+from django_backwave.store.database.open_transactions import (
+    caller_has_transaction,
+    is_testcase_block,
+    needs_commit,
+)
 
 if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
 
 #: Builds the prepared enqueues, which are needed only after an error.
-type Prepared = Callable[[], list[PreparedEnqueue]]
+type PreparedFactory = Callable[[], list[PreparedEnqueue]]
 
 
-def calling_back(*, only_after_commit: bool = False) -> Iterator[str]:
+def aliases_running_callbacks(*, only_after_commit: bool = False) -> Iterator[str]:
     """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first.
 
     ``only_after_commit`` leaves out callbacks that run without a preceding COMMIT: Django calls a callback
@@ -47,7 +51,7 @@ def calling_back(*, only_after_commit: bool = False) -> Iterator[str]:
                 yield frame.f_locals["using"]
 
 
-def is_pooled(connection: BaseDatabaseWrapper) -> bool:
+def is_behind_pooler(connection: BaseDatabaseWrapper) -> bool:
     """Whether PostgreSQL is behind a pooler, which may give each transaction another session."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
@@ -55,7 +59,7 @@ def is_pooled(connection: BaseDatabaseWrapper) -> bool:
         return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)
 
 
-def session_of(raw: Any) -> tuple[int, float]:
+def read_session_pid_and_age(raw: Any) -> tuple[int, float]:
     """Return the process id and the age in seconds of the session that PostgreSQL's driver talks to."""
     with raw.cursor() as cursor:
         cursor.execute(
@@ -66,38 +70,38 @@ def session_of(raw: Any) -> tuple[int, float]:
     return pid, age
 
 
-def dispose(error: BaseException, disposition: Disposition) -> None:
+def set_disposition(error: BaseException, disposition: Disposition) -> None:
     """Record on an error whether the failed write may have been applied."""
     with suppress(AttributeError, TypeError):  # the error doesn't accept new attributes
         error.disposition = disposition  # type: ignore[attr-defined]
 
 
-def dispose_statement(error: BaseException, using: str) -> None:
+def set_statement_disposition(error: BaseException, using: str) -> None:
     """Mark the error of a single-statement enqueue as UNKNOWN if the statement may have committed."""
     connection = connections[using]
     # Without a connection nothing was sent; inside a transaction nothing was committed.
-    if connection.connection is not None and not needs_commit(connection) and in_doubt(error):
-        dispose(error, Disposition.UNKNOWN)
+    if connection.connection is not None and not needs_commit(connection) and may_have_been_applied(error):
+        set_disposition(error, Disposition.UNKNOWN)
 
 
-def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
+def close_if_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
     """Close a connection that was lost outside a transaction, so that the next query reconnects.
 
     Django would keep the connection until the request ends, and a management command has no request.
     """
-    if needs_commit(connection) or not is_of_database(error) or not in_doubt(error):
+    if needs_commit(connection) or not is_database_error(error) or not may_have_been_applied(error):
         return
     if connection.connection is not None and not connection.is_usable():
         connection.close()
 
 
 @contextmanager
-def dropping_lost(using: str) -> Iterator[None]:
+def closing_lost_connection(using: str) -> Iterator[None]:
     """Close the connection if the block loses it, so that a retry gets a new one."""
     try:
         yield
     except Exception as error:
-        drop_lost(error, connections[using])
+        close_if_lost(error, connections[using])
         raise
 
 
@@ -105,7 +109,7 @@ def dropping_lost(using: str) -> Iterator[None]:
 _TAKE_WRITE_LOCK = 'UPDATE "django_backwave_job" SET "state" = "state" WHERE 0'
 
 
-def will_write(using: str) -> None:
+def take_sqlite_write_lock(using: str) -> None:
     """On SQLite, take the write lock for the open transaction, if there is one. Call it before any read.
 
     SQLite waits for that lock only if the transaction has read nothing yet. Otherwise it fails immediately.
@@ -121,10 +125,10 @@ def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
     if not connection.in_atomic_block or not connection.commit_on_exit:  # Django has sent no BEGIN
         return False
     mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
-    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(is_of_test, connection.atomic_blocks))
+    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(is_testcase_block, connection.atomic_blocks))
 
 
-class committing(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
+class atomic_write(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
     """Django's ``atomic`` for a block that writes. On SQLite it takes the write lock first.
 
     An error from the transaction's COMMIT or ROLLBACK gets a ``disposition`` attribute.
@@ -136,7 +140,7 @@ class committing(transaction.Atomic):  # noqa: N801 - lower case, because it is 
     def __enter__(self) -> None:
         super().__enter__()
         try:
-            will_write(self.using or DEFAULT_DB_ALIAS)
+            take_sqlite_write_lock(self.using or DEFAULT_DB_ALIAS)
         except BaseException as error:
             self.__exit__(type(error), error, error.__traceback__)
             raise
@@ -144,18 +148,18 @@ class committing(transaction.Atomic):  # noqa: N801 - lower case, because it is 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with _ending(connections[self.using or DEFAULT_DB_ALIAS], kind):
+        with _track_commit(connections[self.using or DEFAULT_DB_ALIAS], kind):
             try:
                 super().__exit__(kind, error, traceback)
             except Exception as failure:
                 # Django reconnects at the end of a block whose connection was lost. If the reconnect fails
                 # too, that error must not hide the one that ended the block.
-                if error is None or not is_of_database(failure):
+                if error is None or not is_database_error(failure):
                     raise
 
 
 @contextmanager
-def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -> Iterator[list[bool]]:
+def _track_commit(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -> Iterator[list[bool]]:
     """Wrap the exit of an atomic block. Yields a list that becomes non-empty once COMMIT has succeeded.
 
     If the block is the outermost one, an error gets its ``disposition`` here. The disposition is UNKNOWN if
@@ -163,22 +167,22 @@ def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -
     """
     committed: list[bool] = []
     is_outermost = connection.in_atomic_block and not connection.savepoint_ids
-    commits = is_outermost and kind is None and _is_sound(connection)
+    commits = is_outermost and kind is None and _can_commit(connection)
     if commits:
         # An earlier callback that failed may have left this flag set. Django would then run the callbacks
         # after a failed COMMIT, too.
         connection.run_commit_hooks_on_set_autocommit_on = False
-        when_committed(connection, partial(committed.append, True))
+        on_commit_first(connection, partial(committed.append, True))
     try:
         yield committed
     except BaseException as failure:
         if is_outermost:
-            unknown = commits and (bool(committed) or in_doubt(failure))
-            dispose(failure, Disposition.UNKNOWN if unknown else Disposition.KNOWN_NOT_APPLIED)
+            unknown = commits and (bool(committed) or may_have_been_applied(failure))
+            set_disposition(failure, Disposition.UNKNOWN if unknown else Disposition.KNOWN_NOT_APPLIED)
         raise
 
 
-def when_committed(connection: BaseDatabaseWrapper, callback: Callable[[], None]) -> None:
+def on_commit_first(connection: BaseDatabaseWrapper, callback: Callable[[], None]) -> None:
     """Call ``callback`` as soon as the open transaction's COMMIT has succeeded. It must write nothing.
 
     It runs before the application's callbacks, because any of them may fail, hang or open a transaction.
@@ -186,7 +190,7 @@ def when_committed(connection: BaseDatabaseWrapper, callback: Callable[[], None]
     connection.run_on_commit.insert(0, (set(), callback, False))
 
 
-def _is_sound(connection: BaseDatabaseWrapper) -> bool:
+def _can_commit(connection: BaseDatabaseWrapper) -> bool:
     """Whether leaving the current block would keep its writes, instead of rolling them back."""
     return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
 
@@ -204,10 +208,10 @@ def isolate_callbacks(using: str, failed: Callable[[BaseException], None]) -> No
     connection.run_on_commit = [(ids, partial(run, each), False) for ids, each, _ in connection.run_on_commit]
 
 
-class Note:
+class TrackedEnqueue:
     """The jobs of one enqueue in an open transaction, and whether they are known to be committed."""
 
-    def __init__(self, enqueued: Prepared) -> None:
+    def __init__(self, enqueued: PreparedFactory) -> None:
         self.enqueued, self.committed = enqueued, False
 
 
@@ -216,40 +220,40 @@ _SAVEPOINT = "SAVEPOINT "
 _ROLLBACK_TO = "ROLLBACK TO SAVEPOINT "
 
 
-class _Block:
+class _EnqueueTracker:
     """Tracks the enqueues of one open transaction."""
 
     def __init__(self) -> None:
-        self.notes: list[Note] = []
+        self.enqueues: list[TrackedEnqueue] = []
         self._savepoints: dict[str, int] = {}  # by savepoint name: the number of enqueues before it
 
-    def watch(
+    def track_savepoints(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         """An execute wrapper that forgets the enqueues which a rollback to a savepoint has undone."""
         done = execute(sql, params, many, context)
         if isinstance(sql, str):  # it may also be bytes, or a driver's SQL object
             if sql.startswith(_SAVEPOINT):
-                self._savepoints[sql.removeprefix(_SAVEPOINT)] = len(self.notes)
+                self._savepoints[sql.removeprefix(_SAVEPOINT)] = len(self.enqueues)
             elif sql.startswith(_ROLLBACK_TO):
-                del self.notes[self._savepoints.get(sql.removeprefix(_ROLLBACK_TO), len(self.notes)) :]
+                del self.enqueues[self._savepoints.get(sql.removeprefix(_ROLLBACK_TO), len(self.enqueues)) :]
         return done
 
 
 #: Each connection's stack of open blocks, with None for a nested block. A connection belongs to one thread.
-_blocks: WeakKeyDictionary[BaseDatabaseWrapper, list[_Block | None]] = WeakKeyDictionary()
+_trackers: WeakKeyDictionary[BaseDatabaseWrapper, list[_EnqueueTracker | None]] = WeakKeyDictionary()
 
 
-def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
+def track_enqueue(connection: BaseDatabaseWrapper, enqueued: PreparedFactory) -> TrackedEnqueue:
     """Record an enqueue in an open transaction, so that its outermost block can report the outcome."""
-    made = Note(enqueued)
-    block = next((block for block in reversed(_blocks.get(connection, ())) if block), None)
+    made = TrackedEnqueue(enqueued)
+    block = next((block for block in reversed(_trackers.get(connection, ())) if block), None)
     if block is not None:
-        block.notes.append(made)
+        block.enqueues.append(made)
     return made
 
 
-class knowing(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
+class atomic_tracking_enqueues(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
     """An atomic block that tracks its enqueues, and raises EnqueueOutcomeUnknown if COMMIT is in doubt.
 
     The instance holds no state, so it works as a decorator in any thread. Enqueues in nested blocks, whether
@@ -258,44 +262,44 @@ class knowing(transaction.Atomic):  # noqa: N801 - lower case, because it is use
 
     def __enter__(self) -> None:
         connection = connections[self.using or DEFAULT_DB_ALIAS]
-        block = None if caller_has_transaction(connection) else _Block()
+        block = None if caller_has_transaction(connection) else _EnqueueTracker()
         super().__enter__()
-        _blocks.setdefault(connection, []).append(block)
+        _trackers.setdefault(connection, []).append(block)
         if block is not None:
-            connection.execute_wrappers.append(block.watch)
+            connection.execute_wrappers.append(block.track_savepoints)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """End the block, and record on its enqueues whether they were committed."""
         connection = connections[self.using or DEFAULT_DB_ALIAS]
-        block = _blocks[connection].pop()
+        block = _trackers[connection].pop()
         if block is None:
             super().__exit__(kind, error, traceback)
             return
-        connection.execute_wrappers.remove(block.watch)
-        commits = kind is None and _is_sound(connection)
+        connection.execute_wrappers.remove(block.track_savepoints)
+        commits = kind is None and _can_commit(connection)
         try:
-            with _ending(connection, kind) as committed:
+            with _track_commit(connection, kind) as committed:
                 super().__exit__(kind, error, traceback)
         except BaseException as failure:
             if committed:
-                _confirm(block.notes)
+                _mark_committed(block.enqueues)
                 vars(failure).pop("disposition", None)  # the error is from after the commit
-            elif commits and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
-                prepared = [replace(one, of_block=True) for each in block.notes for one in each.enqueued()]
-                raise outcome_unknown(prepared, connection.alias) from failure
+            elif commits and block.enqueues and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
+                prepared = [replace(one, of_block=True) for each in block.enqueues for one in each.enqueued()]
+                raise outcome_unknown_error(prepared, connection.alias) from failure
             raise
         if commits:
-            _confirm(block.notes)
+            _mark_committed(block.enqueues)
 
 
-def _confirm(notes: list[Note]) -> None:
+def _mark_committed(notes: list[TrackedEnqueue]) -> None:
     for each in notes:
         each.committed = True
 
 
-def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
+def outcome_unknown_error(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
     """Build the error for enqueues that may or may not have been committed."""
     jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
     more = (
@@ -335,7 +339,7 @@ def is_durable(using: str) -> bool:
 _SQLITE_FULL = 2
 
 
-def non_atomic[View: Callable[..., Any]](view: View) -> View:
+def non_atomic_view[View: Callable[..., Any]](view: View) -> View:
     """Keep ATOMIC_REQUESTS from opening a transaction around a view, on every database."""
     for alias in connections:
         view = transaction.non_atomic_requests(using=alias)(view)

@@ -19,13 +19,13 @@ from django.db import OperationalError, connections
 from django_backwave import conf, system
 
 #: How long a shard may take to accept a new connection and to answer a query on it.
-ANSWER_IN = 5.0
+PROBE_TIMEOUT_SECONDS = 5.0
 
 #: How long a successful probe stays valid.
-FRESH = 2.0
+PROBE_CACHE_SECONDS = 2.0
 
 #: The shorter timeout for a shard that failed its last probe.
-BRIEFLY = 0.5
+REPROBE_TIMEOUT_SECONDS = 0.5
 
 
 def _now() -> float:
@@ -41,25 +41,29 @@ class _Probe:
         self._alias = alias
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._until = self._answered_at = -math.inf
-        self._is_silent = False
+        self._deadline = self._answered_at = -math.inf
+        self._is_unresponsive = False
 
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the shard responds in time. A quick refusal counts as a response."""
         with self._lock:
-            if _now() - self._answered_at < FRESH:
+            if _now() - self._answered_at < PROBE_CACHE_SECONDS:
                 return True
             if self._thread is None or not self._thread.is_alive():
-                self._until = _now() + (BRIEFLY if self._is_silent else ANSWER_IN)
-                ask = partial(copy_context().run, self._ask)  # a worker's context has its connect timeout
+                self._deadline = _now() + (
+                    REPROBE_TIMEOUT_SECONDS if self._is_unresponsive else PROBE_TIMEOUT_SECONDS
+                )
+                ask = partial(
+                    copy_context().run, self._send_query
+                )  # a worker's context has its connect timeout
                 self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
-            thread, until = self._thread, self._until
+            thread, until = self._thread, self._deadline
         thread.join(max(0.0, until - _now()))
-        self._is_silent = _now() - self._answered_at >= FRESH
-        return not self._is_silent
+        self._is_unresponsive = _now() - self._answered_at >= PROBE_CACHE_SECONDS
+        return not self._is_unresponsive
 
-    def _ask(self) -> None:
+    def _send_query(self) -> None:
         began, connection = _now(), connections[self._alias]
         # Bypass the pool: an exhausted pool says nothing about the server.
         options = {key: value for key, value in connection.settings_dict["OPTIONS"].items() if key != "pool"}
@@ -69,7 +73,9 @@ class _Probe:
                 cursor.execute("SELECT 1")
             self._answered_at = _now()
         except Exception:
-            if _now() - began < BRIEFLY:  # a slower error is the driver's own timeout, not a response
+            if (
+                _now() - began < REPROBE_TIMEOUT_SECONDS
+            ):  # a slower error is the driver's own timeout, not a response
                 self._answered_at = _now()
         finally:
             with contextlib.suppress(Exception):
@@ -81,19 +87,19 @@ _probes: dict[tuple[int, str], _Probe] = {}
 
 
 @contextlib.contextmanager
-def unless_silent(using: str) -> Iterator[None]:
+def fail_if_unresponsive(using: str) -> Iterator[None]:
     """Raise OperationalError if a shard doesn't respond. On PostgreSQL, keep checking during the block."""
     connection = connections[using]
     if using not in conf.shards() or connection.vendor == "sqlite":
         yield
         return
     probe, over = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
-    if not probe.answers():
-        raise OperationalError(f"The shard {using!r} has not answered for {ANSWER_IN:g} seconds.")
+    if not probe.is_responsive():
+        raise OperationalError(f"The shard {using!r} has not answered for {PROBE_TIMEOUT_SECONDS:g} seconds.")
 
     def watch() -> None:
-        while not over.wait(FRESH):
-            if not probe.answers() and not over.is_set() and cut(connection):
+        while not over.wait(PROBE_CACHE_SECONDS):
+            if not probe.is_responsive() and not over.is_set() and interrupt_connection(connection):
                 return
 
     threading.Thread(target=watch, name="backwave-silence", daemon=True).start()
@@ -107,26 +113,30 @@ def unless_silent(using: str) -> Iterator[None]:
         over.set()
 
 
-def cut(connection: Any) -> bool:
+def interrupt_connection(connection: Any) -> bool:
     """Break a connection on which another thread is waiting for a reply, and return whether that worked.
 
     Only for PostgreSQL, whose driver waits forever if the network works but the server doesn't reply.
     """
-    return connection is not None and connection.vendor == "postgresql" and shut(connection.connection)
+    return (
+        connection is not None
+        and connection.vendor == "postgresql"
+        and shutdown_socket(connection.connection)
+    )
 
 
-def shut(raw: Any) -> bool:
+def shutdown_socket(raw: Any) -> bool:
     """Shut down the socket of a driver's connection, and return whether it had one."""
-    if (duplicate := socket_of(raw)) is None:
+    if (duplicate := duplicate_socket(raw)) is None:
         return False
     with duplicate, contextlib.suppress(OSError):
         duplicate.shutdown(socket.SHUT_RDWR)
     return True
 
 
-def socket_of(raw: Any) -> socket.socket | None:
+def duplicate_socket(raw: Any) -> socket.socket | None:
     """Return a duplicate handle for the socket of a driver's connection, or None if that is unavailable."""
     try:
-        return system.twin_socket(raw.fileno())
+        return system.duplicate_socket(raw.fileno())
     except Exception:  # the connection is closed, or the driver is PyMySQL
         return None

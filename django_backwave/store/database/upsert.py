@@ -10,7 +10,7 @@ from django.db.models.constants import OnConflict
 from django.db.models.sql import InsertQuery
 
 #: Rows per statement.
-BATCH = 400
+BATCH_SIZE = 400
 
 
 def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[str], *, using: str) -> None:
@@ -21,7 +21,7 @@ def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[
     targets = connections[using].features.supports_update_conflicts_with_target
     model._base_manager.using(using).bulk_create(
         rows,
-        batch_size=BATCH,
+        batch_size=BATCH_SIZE,
         update_conflicts=True,
         update_fields=columns,
         unique_fields=["pk"] if targets else None,
@@ -34,11 +34,11 @@ def insert_new(rows: Sequence[Model], using: str) -> set[UUID]:
     ``bulk_create(ignore_conflicts=True)`` does not say which rows it has written.
     """
     if len(rows) > 1 and connections[using].features.can_return_rows_from_bulk_insert:
-        return {UUID(str(id)) for (id,) in _insert_ignoring(rows, using)}
-    return {row.pk for row in rows if _insert_ignoring([row], using) == 1}
+        return {UUID(str(id)) for (id,) in _insert_ignoring_conflicts(rows, using)}
+    return {row.pk for row in rows if _insert_ignoring_conflicts([row], using) == 1}
 
 
-def _insert_ignoring(rows: Sequence[Model], using: str) -> Any:
+def _insert_ignoring_conflicts(rows: Sequence[Model], using: str) -> Any:
     """Insert rows, skipping duplicates. Returns the inserted ids for several rows, or a count for one row."""
     options = rows[0]._meta
     query = InsertQuery(options.model, on_conflict=OnConflict.IGNORE)

@@ -17,27 +17,27 @@ from django_backwave.models import Job, Tag
 from django_backwave.store import sequences
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, compiled, notify
-from django_backwave.store.database.compiled import Statement, inserting
+from django_backwave.store.database.compiled import Statement, compile_insert
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import Moved, is_postgres, writing
+from django_backwave.store.database.locking import Moved, is_postgres, write_transaction
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.database.transactions import (
-    calling_back,
-    committing,
-    dispose_statement,
+    aliases_running_callbacks,
+    atomic_write,
+    set_statement_disposition,
 )
-from django_backwave.store.engines import engine
+from django_backwave.store.engines import get_engine
 from django_backwave.store.latches import add
 
 #: The maximum number of rows in one INSERT of ``insert_many``.
-BATCH = 2000
+BATCH_SIZE = 2000
 
 #: The maximum total length of the payloads and headers in one INSERT. A larger job gets its own INSERT.
 #: By default MariaDB accepts 16 MB per statement, and a character may take four bytes.
-BATCH_TEXT = 2**21
+MAX_BATCH_CHARS = 2**21
 
 
-class Written(NamedTuple):
+class InsertedJobs(NamedTuple):
     """The inserted jobs with their initial states, and their enqueue time by the database's clock, in UTC."""
 
     jobs: Sequence[NewJob]
@@ -51,68 +51,70 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
     Raises InvalidJob if the job would expire before it is due. Never commits the caller's transaction: the
     job exists if and only if that transaction commits.
     """
-    return _alone(_write_one, job, now, using)
+    return _run_single_insert(_write_one_returning_time, job, now, using)
 
 
-def add_one(job: NewJob, *, using: str) -> None:
+def insert_one_without_time(job: NewJob, *, using: str) -> None:
     """Insert a job as ``insert_one`` does, but faster, because the enqueue time is not fetched."""
-    _alone(_send_one, job, None, using)
+    _run_single_insert(_execute_insert, job, None, using)
 
 
-def _alone[Result](writer: Callable[..., Result], job: NewJob, now: datetime | None, using: str) -> Result:
+def _run_single_insert[Result](
+    writer: Callable[..., Result], job: NewJob, now: datetime | None, using: str
+) -> Result:
     refuse_foreign_transaction(using)
-    at = _time_for([job], using, now)
+    at = _get_enqueue_time([job], using, now)
     # Except on PostgreSQL, tags need a second statement. A transaction keeps claims from seeing a job first.
-    with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
+    with atomic_write(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
         try:
             return writer(job, at, wakes=now is None, using=using)
         except BaseException as error:
-            dispose_statement(error, using)
+            set_statement_disposition(error, using)
             raise
 
 
 def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> datetime:
     """Insert jobs, all or none, and return when they were enqueued."""
     refuse_foreign_transaction(using)
-    at = _time_for(jobs, using, now)
-    with committing(using, savepoint=False):
-        return write(jobs, at, wakes=now is None, using=using).at
+    at = _get_enqueue_time(jobs, using, now)
+    with atomic_write(using, savepoint=False):
+        return write_jobs(jobs, at, wakes=now is None, using=using).at
 
 
-def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
+def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> InsertedJobs:
     """Insert jobs at the ends of their sequences, all or none. The caller's transaction stays usable."""
     refuse_foreign_transaction(using)
-    with writing(using):
+    with write_transaction(using):
         # A requeue restores the order by ``enqueued_at``, so the clock is read after any wait for the lock.
         if _needs_clock_first(jobs):
             sequences.lock((job.sequence for job in jobs), using=using)
-        return write(jobs, _time_for(jobs, using, now), wakes=True, using=using)
+        return write_jobs(jobs, _get_enqueue_time(jobs, using, now), wakes=True, using=using)
 
 
-def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
+def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> InsertedJobs:
     """Insert jobs that have the same parents, all or none.
 
     Raises InvalidJob for a parent that does not exist. The caller's transaction stays usable in any case.
     """
     refuse_foreign_transaction(using)
-    at = _time_for(jobs, using, now)
+    at = _get_enqueue_time(jobs, using, now)
     # Moved means that a parent was claimed while we locked it. That is rare, so first try without the inner
     # savepoint that recovers from it.
-    with suppress(Moved), writing(using):
-        return write(jobs, at, wakes=True, savepoint=False, using=using)
-    with writing(using):
-        return write(jobs, at, wakes=True, using=using)
+    with suppress(Moved), write_transaction(using):
+        return write_jobs(jobs, at, wakes=True, savepoint=False, using=using)
+    with write_transaction(using):
+        return write_jobs(jobs, at, wakes=True, using=using)
 
 
-def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.When:
+def _get_enqueue_time(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.TimeOrOffset:
     """Return when jobs are enqueued, and raise InvalidJob if one would expire before it is due.
 
     Several jobs share one clock reading, so that they become due in the given order.
     """
     if not _needs_clock_first(jobs):
-        return clock.for_insert(using, now)
+        return clock.now_for_insert(using, now)
     at = clock.read(using, now)
-    refuse_never_due(jobs, at)
+    refuse_expiry_before_due(jobs, at)
     return at
 
 
@@ -121,50 +123,52 @@ def _needs_clock_first(jobs: Sequence[NewJob]) -> bool:
     return len(jobs) != 1 or bool(jobs[0].run_after and isinstance(jobs[0].expires, float | int))
 
 
-def write(
-    jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, savepoint: bool = True, using: str
-) -> Written:
+def write_jobs(
+    jobs: Sequence[NewJob], at: clock.TimeOrOffset, *, wakes: bool, savepoint: bool = True, using: str
+) -> InsertedJobs:
     """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
 
     With ``wakes``, idle workers are notified of the due jobs. For several jobs, ``at`` must be a datetime.
     Without ``savepoint``, this raises Moved if a parent is claimed while it is being locked.
     """
-    if jobs and jobs[0].after and add.for_new(jobs, savepoint=savepoint, using=using):
+    if jobs and jobs[0].after and add.latch_new_jobs(jobs, savepoint=savepoint, using=using):
         jobs = [job._replace(state=WAITING, lane=None) for job in jobs]
     if any(job.sequence for job in jobs):
         jobs = sequences.append(jobs, using=using)
     if len(jobs) == 1 or not isinstance(at, datetime):
         [job] = jobs
-        return Written(jobs, _write_one(job, at, wakes=wakes, using=using))
-    for batch in _batches(jobs):
-        engine(using).insert(batch, at, using)
+        return InsertedJobs(jobs, _write_one_returning_time(job, at, wakes=wakes, using=using))
+    for batch in _split_into_batches(jobs):
+        get_engine(using).insert(batch, at, using)
     failpoint("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
     if wakes:
-        wake(jobs, using=using)
-    return Written(jobs, at)
+        wake_for_due_jobs(jobs, using=using)
+    return InsertedJobs(jobs, at)
 
 
-def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
+def _write_one_returning_time(job: NewJob, at: clock.TimeOrOffset, *, wakes: bool, using: str) -> datetime:
     """Insert a job, and return its enqueue time."""
     # Omit RETURNING if the time is known: an error while fetching it would make a committed job look failed.
-    returned = _send_one(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
+    returned = _execute_insert(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
     return at if isinstance(at, datetime) else to_utc(returned[0][0])
 
 
-def _send_one(job: NewJob, at: clock.When, *, wakes: bool, returns: bool = False, using: str) -> Any:
+def _execute_insert(
+    job: NewJob, at: clock.TimeOrOffset, *, wakes: bool, returns: bool = False, using: str
+) -> Any:
     """Insert a job with its tags and notification. With ``returns``, return a row with ``enqueued_at``."""
     tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
     payloads: tuple[str | None, str | None] = (None, None)
     if wakes and _is_due(job):
         payloads = notify.payloads_for(job.queue, job.lane, using=using)
-    returned = _insert(Job.values_of(job, at), tags, *payloads, returns=returns, using=using)
+    returned = _insert_job_with_tags(Job.values_of(job, at), tags, *payloads, returns=returns, using=using)
     failpoint("enqueue: row written")
     return returned
 
 
-@compiled.once
-def _insert(
+@compiled.cached_statement
+def _insert_job_with_tags(
     values: dict[str, Any],
     tags: list[dict[str, Any]],
     queue: str | None,
@@ -175,46 +179,48 @@ def _insert(
 ) -> Statement:
     job = Job(**values)
     if queue is not None:
-        job.enqueued_at = notify.NotifyingInstant(queue, details, job.enqueued_at)
-    insert = inserting([job], returning=["enqueued_at"] if returns else [], using=using)
-    return insert.along_with(inserting([Tag(**tag) for tag in tags], using=using), using=using)
+        job.enqueued_at = notify.NotifyingTimestamp(queue, details, job.enqueued_at)
+    insert = compile_insert([job], returning=["enqueued_at"] if returns else [], using=using)
+    return insert.combine_with(compile_insert([Tag(**tag) for tag in tags], using=using), using=using)
 
 
-def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
+def _split_into_batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
     """Yield the jobs in batches that each fit into one INSERT."""
     first = size = 0
     for number, job in enumerate(jobs):
         text = len(job.payload) + len(job.headers or "")
         size += text
-        if first < number and (size > BATCH_TEXT or number - first == BATCH):
+        if first < number and (size > MAX_BATCH_CHARS or number - first == BATCH_SIZE):
             yield jobs[first:number]
             first, size = number, text
     if jobs:
         yield jobs[first:]
 
 
-def wake(jobs: Iterable[NewJob], *, using: str) -> None:
+def wake_for_due_jobs(jobs: Iterable[NewJob], *, using: str) -> None:
     """Wake idle workers for the jobs that are due immediately."""
-    notify.wake({job.queue for job in jobs if _is_due(job)}, using=using)
+    notify.wake_workers({job.queue for job in jobs if _is_due(job)}, using=using)
 
 
 def _is_due(job: NewJob) -> bool:
     return job.run_after is None and (job.state == READY or bool(job.lane))
 
 
-def work_of(job: NewJob, at: datetime) -> dict[str, Any]:
+def work_columns(job: NewJob, at: datetime) -> dict[str, Any]:
     """Return a job's column values without its identity columns: what it does, when and how."""
-    return {name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY}
+    return {
+        name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY_COLUMNS
+    }
 
 
-def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
+def refuse_expiry_before_due(jobs: Iterable[NewJob], at: datetime) -> None:
     """Raise InvalidJob if a job that is enqueued at time ``at`` would expire before it is due."""
     for job in jobs:
         # Only a relative expiry needs checking here. An absolute one was validated earlier.
         if (
             job.run_after
             and isinstance(job.expires, float | int)
-            and clock.after(at, job.expires) <= job.run_after
+            and clock.add_seconds(at, job.expires) <= job.run_after
         ):
             raise InvalidJob(
                 f"expires of {job.name} counts from the enqueue, and is over before run_after: the job never "
@@ -231,7 +237,7 @@ def refuse_foreign_transaction(using: str) -> None:
         return
     others = [each.alias for each in connections.all(initialized_only=True) if caller_has_transaction(each)]
     is_refused = others and not conf.value("ALLOW_SEPARATE_TRANSACTION")
-    if is_refused and using not in calling_back(only_after_commit=True):
+    if is_refused and using not in aliases_running_callbacks(only_after_commit=True):
         raise ForeignTransaction(
             f"A transaction is open on {others[0]!r}, but jobs are stored on {using!r}: the job would "
             f"be committed even if your transaction rolls back. Open transaction.atomic(using={using!r}) "

@@ -12,18 +12,18 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Key
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import NOBODY, writing
-from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, write
+from django_backwave.store.database.locking import UNUSED_ID, write_transaction
+from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, write_jobs
 from django_backwave.store.enqueue.unique import key_locks
 
 
-def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
+def insert_deliveries(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
     """Insert the delivery jobs (``carriers``) for jobs with keys or parents, and return the enqueue time."""
     refuse_foreign_transaction(using)
-    with writing(using):
+    with write_transaction(using):
         if jobs[0].intent:
             _lock_keys(jobs, clock.read(using), using)
-        return write(carriers, clock.read(using), wakes=True, using=using).at
+        return write_jobs(carriers, clock.read(using), wakes=True, using=using).at
 
 
 def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
@@ -33,5 +33,5 @@ def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     """
     names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
     over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}
-    same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": NOBODY, **over}
-    key_locks.lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)
+    same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": UNUSED_ID, **over}
+    key_locks.insert_or_lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)

@@ -14,12 +14,12 @@ from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections
 
-from django_backwave.base.ids import made_at
+from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.operation import (
-    DEADLINE,
+    DEFAULT_DEADLINE_SECONDS,
     DELIVERED,
     RESOLVED_CAUSE,
     SUCCEEDED_AND_PRUNED,
@@ -32,18 +32,23 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.models import Job, Key, Operation
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.errors import is_lock_timeout, is_statement_timeout
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import is_postgres, lock_wait, waiting, writing
+from django_backwave.store.database.locking import is_postgres, limit_lock_wait, lock_rows, write_transaction
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.transactions import committing
+from django_backwave.store.database.transactions import atomic_write
 from django_backwave.store.database.upsert import insert_new
-from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction, refuse_never_due, work_of, write
+from django_backwave.store.enqueue.enqueue import (
+    refuse_expiry_before_due,
+    refuse_foreign_transaction,
+    work_columns,
+    write_jobs,
+)
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 
-class Command(NamedTuple):
+class EnqueueCommand(NamedTuple):
     """A prepared enqueue. The job's id is also the operation's id.
 
     ``digest`` identifies the work, and is the same for every repeat. ``plain`` means that an ordinary enqueue
@@ -58,42 +63,46 @@ class Command(NamedTuple):
     plain: bool = False
 
 
-class Carried(NamedTuple):
+class CommandResult(NamedTuple):
     """The result of a command. ``now`` is True if this call executed it, and False for a repeat."""
 
-    landed: EnqueueResult
+    result: EnqueueResult
     now: bool = False
 
 
-def carry_out(command: Command, *, using: str, now: datetime | None = None) -> Carried:
+def execute_command(command: EnqueueCommand, *, using: str, now: datetime | None = None) -> CommandResult:
     """Enqueue a prepared job unless an earlier call has done so, and return the result.
 
     Joins the caller's transaction, which stays usable after any error. Waits for an uncommitted insert with
     the same id. Raises OperationMismatch, OperationExpired or Refused, and ForeignTransaction before any SQL.
     """
     refuse_foreign_transaction(using)
-    with writing(using):
-        row = _rows(command, using).first()
+    with write_transaction(using):
+        row = _operation_queryset(command, using).first()
         if row is None:
             at = clock.read(using, now)
             if at > command.deadline:
                 until = f"{command.deadline:%Y-%m-%d %H:%M:%S}"
-                return _too_late(command, f"had the deadline {until} UTC, by the database's clock", using)
+                return _existing_job_or_expired(
+                    command, f"had the deadline {until} UTC, by the database's clock", using
+                )
             if _may_be_pruned(command, using):
-                return _too_late(command, "may have made a job that backwave_prune has deleted", using)
-            refuse_never_due([command.job], at)
-            if insert_new([_row(command, at)], using):
-                enqueued = _enqueue(command, at, using, now)
-                _record(command, enqueued, using)
+                return _existing_job_or_expired(
+                    command, "may have made a job that backwave_prune has deleted", using
+                )
+            refuse_expiry_before_due([command.job], at)
+            if insert_new([_build_operation(command, at)], using):
+                enqueued = _enqueue_unless_exists(command, at, using, now)
+                _record_result(command, enqueued, using)
                 failpoint("operation: recorded")
-                return Carried(enqueued, now=True)
-            row = _found(command, using)
-        return Carried(_landed(command, _checked(command, row), using))
+                return CommandResult(enqueued, now=True)
+            row = _read_conflicting_operation(command, using)
+        return CommandResult(_recorded_result(command, _verify_digest(command, row), using))
 
 
 def enqueue_by_key(
     jobs: Sequence[NewJob],
-    command_of: Callable[[NewJob], Command],
+    command_of: Callable[[NewJob], EnqueueCommand],
     *,
     using: str,
     now: datetime | None = None,
@@ -104,31 +113,33 @@ def enqueue_by_key(
     """
     if not any(job.intent and job.intent.on_conflict is OnConflict.REPLACE for job in jobs):
         return keys.enqueue(jobs, using=using, now=now)
-    with writing(using):
+    with write_transaction(using):
         results = keys.enqueue(jobs, using=using, now=now)
         at = clock.read(using, now)
         # A duplicate id must raise here, because ``resolve()`` may already have answered "not applied".
         Operation.objects.using(using).bulk_create(
-            _row(command_of(job), at, enqueued)
+            _build_operation(command_of(job), at, enqueued)
             for job, enqueued in zip(jobs, results, strict=True)
             if enqueued.admission is Admission.REPLACE
         )
     return results
 
 
-def _may_be_pruned(command: Command, using: str) -> bool:
+def _may_be_pruned(command: EnqueueCommand, using: str) -> bool:
     """Whether ``backwave_prune`` may have deleted a plain enqueue's job before ``known_until``."""
     if not command.plain:
         return False
     digests = prune_digest(), prune_digest(command.job.queue)
     prunes = Operation.objects.using(using).filter(digest__in=digests)
-    return prunes.filter(deadline__gte=clock.after(made_at(command.job.id), DEADLINE)).exists()
+    return prunes.filter(
+        deadline__gte=clock.add_seconds(timestamp_of_id(command.job.id), DEFAULT_DEADLINE_SECONDS)
+    ).exists()
 
 
-def _too_late(command: Command, why: str, using: str) -> Carried:
+def _existing_job_or_expired(command: EnqueueCommand, why: str, using: str) -> CommandResult:
     """Handle a command that is too old to execute: return its existing job, or raise OperationExpired."""
-    if (job := _job(command.job, using)) is not None:
-        return Carried(_of_job(job))
+    if (job := _find_job(command.job, using)) is not None:
+        return CommandResult(_result_from_job(job))
     raise OperationExpired(
         f"Operation {command.job.id} {why}, and there is no record of it. This call has enqueued nothing; "
         "resolve() says whether an earlier one did. To enqueue the work now, prepare it again.",
@@ -136,26 +147,30 @@ def _too_late(command: Command, why: str, using: str) -> Carried:
     )
 
 
-def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
+def _enqueue_unless_exists(
+    command: EnqueueCommand, at: datetime, using: str, now: datetime | None
+) -> EnqueueResult:
     """Enqueue the job under its id, unless an enqueue without an operation has done so."""
     job = command.job
-    if job.intent is not None and (existing := _job(job, using)) is not None:
-        return _of_job(existing)  # otherwise the job could be mistaken for another enqueue's generation
+    if job.intent is not None and (existing := _find_job(job, using)) is not None:
+        return _result_from_job(
+            existing
+        )  # otherwise the job could be mistaken for another enqueue's generation
     try:
-        return _enqueue_by_key(job, using, now) if job.intent else _enqueue_plainly(job, at, using, now)
+        return _enqueue_with_key(job, using, now) if job.intent else _enqueue_without_key(job, at, using, now)
     except IntegrityError:  # the job was enqueued concurrently
-        if (existing := _job(job, using)) is None:
+        if (existing := _find_job(job, using)) is None:
             raise
-        return _of_job(existing)
+        return _result_from_job(existing)
 
 
-def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
-    with committing(using):
-        write([job], at, wakes=now is None, using=using)
+def _enqueue_without_key(job: NewJob, at: datetime, using: str, now: datetime | None) -> EnqueueResult:
+    with atomic_write(using):
+        write_jobs([job], at, wakes=now is None, using=using)
     return result.EnqueueResult(Admission.NEW, job.id, None, job.name, at)
 
 
-def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> EnqueueResult:
+def _enqueue_with_key(job: NewJob, using: str, now: datetime | None) -> EnqueueResult:
     """Enqueue a job with a key. If the key already leads to this job's id, the job counts as new."""
     try:
         [enqueued] = keys.enqueue([job], using=using, now=now)
@@ -166,13 +181,17 @@ def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> EnqueueRes
     return enqueued._replace(admission=Admission.NEW) if enqueued.job_id == job.id else enqueued
 
 
-def _record(command: Command, enqueued: EnqueueResult, using: str) -> None:
+def _record_result(command: EnqueueCommand, enqueued: EnqueueResult, using: str) -> None:
     """Write the result into the operation's row, which is not committed yet."""
     created = enqueued.job_id == command.job.id
-    _rows(command, using).update(job_id=enqueued.job_id, generation=enqueued.generation, created=created)
+    _operation_queryset(command, using).update(
+        job_id=enqueued.job_id, generation=enqueued.generation, created=created
+    )
 
 
-def _row(command: Command, at: datetime, enqueued: EnqueueResult | None = None) -> Operation:
+def _build_operation(
+    command: EnqueueCommand, at: datetime, enqueued: EnqueueResult | None = None
+) -> Operation:
     return Operation(
         id=command.job.id,
         digest=command.digest,
@@ -183,22 +202,22 @@ def _row(command: Command, at: datetime, enqueued: EnqueueResult | None = None) 
     )
 
 
-def _rows(command: Command, using: str) -> Any:
+def _operation_queryset(command: EnqueueCommand, using: str) -> Any:
     return Operation.objects.using(using).filter(pk=command.job.id)
 
 
-def _found(command: Command, using: str) -> Operation:
+def _read_conflicting_operation(command: EnqueueCommand, using: str) -> Operation:
     """Return the existing operation row, after our insert of the same id was skipped.
 
     Avoid a lock if possible. On MySQL all callers that waited hold a shared lock, and two of them upgrading
     it would deadlock.
     """
-    row: Operation | None = _rows(command, using).first()
+    row: Operation | None = _operation_queryset(command, using).first()
     # At an isolation level stricter than READ COMMITTED, a plain read may miss the other caller's commit.
-    return row or waiting(_rows(command, using), using=using).get()
+    return row or lock_rows(_operation_queryset(command, using), using=using).get()
 
 
-def _checked(command: Command, row: Operation) -> Operation:
+def _verify_digest(command: EnqueueCommand, row: Operation) -> Operation:
     if row.digest not in (command.digest, SUCCEEDED_AND_PRUNED, DELIVERED):
         raise OperationMismatch(
             f"Operation {row.pk} was recorded with other work: arguments or options differ. An id stands for "
@@ -207,7 +226,7 @@ def _checked(command: Command, row: Operation) -> Operation:
     return row
 
 
-def _landed(command: Command, row: Operation, using: str) -> EnqueueResult:
+def _recorded_result(command: EnqueueCommand, row: Operation, using: str) -> EnqueueResult:
     """Return the result that an operation has recorded. Raises OperationExpired for a tombstone."""
     job = command.job
     if row.job_id is None:
@@ -217,33 +236,35 @@ def _landed(command: Command, row: Operation, using: str) -> EnqueueResult:
             Disposition.KNOWN_NOT_APPLIED,
         )
     verdict = Admission.NEW if row.created else Admission.RETURN
-    settled_as = None if job.key is None else _settled_as(row.job_id, job.queue, job.key, using)
+    settled_as = None if job.key is None else _read_final_state(row.job_id, job.queue, job.key, using)
     return result.EnqueueResult(
         verdict, row.job_id, row.generation, job.name, to_utc(row.recorded_at), settled_as
     )
 
 
-def _settled_as(job_id: UUID, queue: str, key: str, using: str) -> JobState | None:
+def _read_final_state(job_id: UUID, queue: str, key: str, using: str) -> JobState | None:
     """Return a job's final state as recorded on its key, or None if the key has no such record."""
     last = Key.objects.using(using).filter(pk=Key.id_of(queue, key), job_id=job_id)
     state = last.values_list("settled_as", flat=True).first()
     return None if state is None else JobState(state)
 
 
-def _job(job: NewJob, using: str) -> Job | None:
+def _find_job(job: NewJob, using: str) -> Job | None:
     """Return the job's row, if it was enqueued."""
     row = Job.objects.using(using).filter(pk=job.id).first()
     return None if row is None or _is_barrier(row) else row
 
 
-def _of_job(job: Job) -> EnqueueResult:
+def _result_from_job(job: Job) -> EnqueueResult:
     return result.EnqueueResult(Admission.NEW, job.pk, job.generation, job.name, to_utc(job.enqueued_at))
 
 
 # Resolving.
 
 
-def resolve(command: Command, *, timeout: float, using: str, now: datetime | None = None) -> Resolution:
+def resolve(
+    command: EnqueueCommand, *, timeout: float, using: str, now: datetime | None = None
+) -> Resolution:
     """Return whether a prepared enqueue was applied. If not, make sure that it never will be.
 
     Commits its own transaction, and waits up to ``timeout`` seconds for an uncommitted insert. Raises
@@ -256,12 +277,12 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
         )
     at = clock.read(using, now)
     if at > command.known_until:
-        return _traces(command, using)
+        return _resolve_from_existing_rows(command, using)
     try:
         with _with_lock_timeout(timeout, using):
-            return _settle(command, at, using)
+            return _resolve_with_tombstone(command, at, using)
     except OperationalError as error:
-        if lock_timed_out(error) or took_too_long(error):
+        if is_lock_timeout(error) or is_statement_timeout(error):
             return Resolution.UNKNOWN
         raise
 
@@ -274,32 +295,32 @@ def is_applied(id: UUID, *, using: str) -> bool:
     )
 
 
-def _traces(command: Command, using: str) -> Resolution:
+def _resolve_from_existing_rows(command: EnqueueCommand, using: str) -> Resolution:
     """Resolve without writing. Records may have been pruned, so finding none means UNKNOWN."""
-    row = _rows(command, using).first()
+    row = _operation_queryset(command, using).first()
     if row is not None:
-        return _resolution(_checked(command, row))
-    return Resolution.UNKNOWN if _job(command.job, using) is None else Resolution.APPLIED
+        return _resolution_from_row(_verify_digest(command, row))
+    return Resolution.UNKNOWN if _find_job(command.job, using) is None else Resolution.APPLIED
 
 
-def _settle(command: Command, at: datetime, using: str) -> Resolution:
+def _resolve_with_tombstone(command: EnqueueCommand, at: datetime, using: str) -> Resolution:
     """Resolve an enqueue, and block it with a tombstone if it was not applied."""
     if _may_be_pruned(command, using):
-        return _traces(command, using)
-    if not insert_new([_row(command, at)], using):
-        return _resolution(_checked(command, _found(command, using)))
+        return _resolve_from_existing_rows(command, using)
+    if not insert_new([_build_operation(command, at)], using):
+        return _resolution_from_row(_verify_digest(command, _read_conflicting_operation(command, using)))
     failpoint("resolve: tombstone written")
-    if command.plain and not insert_new([_barrier(command.job, at)], using):
-        _record(command, _of_job(Job.objects.using(using).get(pk=command.job.id)), using)
+    if command.plain and not insert_new([_build_barrier_job(command.job, at)], using):
+        _record_result(command, _result_from_job(Job.objects.using(using).get(pk=command.job.id)), using)
         return Resolution.APPLIED
     return Resolution.NOT_APPLIED
 
 
-def _resolution(row: Operation) -> Resolution:
+def _resolution_from_row(row: Operation) -> Resolution:
     return Resolution.NOT_APPLIED if row.job_id is None else Resolution.APPLIED
 
 
-def _barrier(job: NewJob, at: datetime) -> Job:
+def _build_barrier_job(job: NewJob, at: datetime) -> Job:
     """Return a placeholder job whose id makes a late insert of the real job fail.
 
     The placeholder is cancelled and has the highest attempt number, so it can't run even after a requeue.
@@ -312,7 +333,7 @@ def _barrier(job: NewJob, at: datetime) -> Job:
         enqueued_at=at,
         finished_at=at,
         cause=RESOLVED_CAUSE,
-        **work_of(job, at),
+        **work_columns(job, at),
     )
 
 
@@ -324,8 +345,8 @@ def _is_barrier(job: Job) -> bool:
 def _with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
     """Open a transaction in which lock waits are limited to ``seconds``."""
     if is_postgres(using):  # set the timeout on the transaction, because a pooler may share the session
-        with committing(using), lock_wait(seconds, using):
+        with atomic_write(using), limit_lock_wait(seconds, using):
             yield
     else:  # set the timeout first, because SQLite waits for its lock when the transaction begins
-        with lock_wait(seconds, using), committing(using):
+        with limit_lock_wait(seconds, using), atomic_write(using):
             yield

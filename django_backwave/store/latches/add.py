@@ -10,7 +10,7 @@ from django.db.models import QuerySet
 
 from django_backwave import conf
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels_child, opens_latch
 from django_backwave.core.states import (
     CANCELLED,
     PENDING,
@@ -26,27 +26,27 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
 from django_backwave.store.common import pruned_outcomes
 from django_backwave.store.database import compiled, held_keys
-from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
+from django_backwave.store.database.compiled import Statement, compile_insert, compile_select, compile_update
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import (
-    NOBODY,
+    UNUSED_ID,
     Moved,
     is_postgres,
+    lock_rows,
+    rollback_if_moved,
     skip_locked,
-    undone_if_moved,
-    waiting,
 )
-from django_backwave.store.engines import engine
+from django_backwave.store.engines import get_engine
 from django_backwave.store.latches import find_shard, pin_parents, queries
 
 #: Maps the id of each job that has a key to the id of the key's row.
 type KeyIds = dict[UUID, UUID]
 
 #: Up to this many latches are inserted together with their parents' flags. More are faster as arrays.
-FEW = 8
+MAX_INLINE_LATCHES = 8
 
 
-def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
+def latch_new_jobs(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
     A parent that can't be locked now gets fresh latches, and a worker's sweep sets its ``latching`` later.
@@ -57,39 +57,39 @@ def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     ended = dict(first.ended_parents)
     states, key_ids = _read_parents(first.name, [each for each in first.after if each.id not in ended], using)
     pending = [id for id, state in states.items() if state in PENDING]
-    locked = _lock_free_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
+    locked = _lock_available_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
     if ended or len(locked) < len(states):
-        return _latch_to_any(first, child_ids, states, locked, using)
+        return _latch_to_unlocked_parents(first, child_ids, states, locked, using)
     # Locked parents can neither end nor be pruned.
-    if len(states) * len(children) <= FEW:
+    if len(states) * len(children) <= MAX_INLINE_LATCHES:
         pairs = product(states, child_ids)
         latches = [
             {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
         ]
-        _flag_some(list(locked), latches, using=using)
+        _flag_and_insert(list(locked), latches, using=using)
     else:
-        _flag(locked, using)
-        engine(using).insert_latches(
+        _flag_blocking(locked, using)
+        get_engine(using).insert_latches(
             [(id, None, None) for id in states], child_ids, str(first.if_failed), using
         )
     failpoint("enqueue: latches written")
     return True
 
 
-def _latch_to_any(
+def _latch_to_unlocked_parents(
     first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], locked: Collection[UUID], using: str
 ) -> bool:
     """Finish ``latch_new_jobs`` if some parents are running, have ended, or are locked by others."""
-    _flag(locked, using)
+    _flag_blocking(locked, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
-        states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
-    opened = {id: state for id, state in states.items() if opens(first.if_failed, state)}
+        states |= _lock_failed_parents([id for id, state in states.items() if state in REQUEUEABLE], using)
+    opened = {id: state for id, state in states.items() if opens_latch(first.if_failed, state)}
     opened |= dict(first.ended_parents)
     given = dict.fromkeys(parent.id for parent in first.after)
     parents = [
         (id, opened[id], None) if id in opened else (id, None, id not in locked or None) for id in given
     ]
-    engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
+    get_engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
     pin_parents.pin(given.keys() - locked, using=using)
     failpoint("enqueue: latches written")
     # A parent that has succeeded since it was read may have been locked by the pruner before it was pinned.
@@ -100,8 +100,12 @@ def _latch_to_any(
     pin_parents.wait_for_pruner(ended, using=using)
     # Read the ended parents again, which raises InvalidJob if one has just been pruned.
     _read_parents(first.name, [parent for parent in first.after if parent.id in ended], using)
-    for some, batch in product(batched(missed, queries.BATCH), batched(child_ids, queries.BATCH)):
-        change(queries.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
+    for some, batch in product(batched(missed, queries.BATCH_SIZE), batched(child_ids, queries.BATCH_SIZE)):
+        set_ended_as(
+            queries.shut_latches(using).filter(parent_id__in=some, child_id__in=batch),
+            using,
+            ended_as=SUCCEEDED,
+        )
     return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
 
 
@@ -109,11 +113,13 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     """Return the parents' states and key ids. The states keep the given order, and so will the latch ids."""
     # An outbox delivery has the id of the job that it delivers, but succeeds before that job runs. So only
     # another delivery may wait for a delivery.
-    states, key_ids = _read([parent.id for parent in parents], using, deliveries=name == DELIVER)
-    states |= _remembered([parent for parent in parents if parent.id not in states], name, using)
+    states, key_ids = _read_states_and_keys(
+        [parent.id for parent in parents], using, deliveries=name == DELIVER
+    )
+    states |= _pruned_parent_states([parent for parent in parents if parent.id not in states], name, using)
     for parent in parents:
         if parent.id not in states:
-            find_shard.refuse(name, [parent.id], using=using)
+            find_shard.refuse_parents_in_other_shards(name, [parent.id], using=using)
             away = "is in an unreachable shard, or " if conf.shards() else ""
             raise InvalidJob(
                 f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
@@ -123,55 +129,61 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     return {parent.id: states[parent.id] for parent in parents}, key_ids
 
 
-def _read(ids: Collection[UUID], using: str, *, deliveries: bool = True) -> tuple[dict[UUID, int], KeyIds]:
-    named = (row for batch in batched(ids, queries.BATCH) for row in _with_keys(batch, using=using))
+def _read_states_and_keys(
+    ids: Collection[UUID], using: str, *, deliveries: bool = True
+) -> tuple[dict[UUID, int], KeyIds]:
+    named = (
+        row
+        for batch in batched(ids, queries.BATCH_SIZE)
+        for row in _select_jobs_with_keys(batch, using=using)
+    )
     found = [row for name, *row in named if deliveries or name != DELIVER]
     key_ids = {id: Key.id_of(queue, key) for id, _, queue, key in found if key is not None}
     return {id: state for id, state, _, _ in found}, key_ids
 
 
-@compiled.once
-def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
+@compiled.cached_statement
+def _select_jobs_with_keys(ids: Collection[UUID], *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(pk__in=ids)
-    return selecting(jobs.values_list("name", "pk", "state", "queue", "key"))
+    return compile_select(jobs.values_list("name", "pk", "state", "queue", "key"))
 
 
-def _remembered(gone: Sequence[Parent], child: str, using: str) -> dict[UUID, int]:
+def _pruned_parent_states(gone: Sequence[Parent], child: str, using: str) -> dict[UUID, int]:
     """Return how pruned jobs ended, as far as their key rows or operation rows record that."""
     states: dict[UUID, int] = {}
-    for batch in batched(gone, queries.BATCH):
+    for batch in batched(gone, queries.BATCH_SIZE):
         key_ids = [Key.id_of(queue, key) for _, queue, key in batch if queue and key]
         keys = Key.objects.using(using).filter(pk__in=key_ids, job_id__in=[each.id for each in batch])
         states |= {id: state for id, state in keys.values_list("job_id", "settled_as") if state is not None}
         if unknown := [each.id for each in batch if each.id not in states]:
-            found = pruned_outcomes.succeeded(unknown, deliveries=child == DELIVER, using=using)
+            found = pruned_outcomes.find_succeeded(unknown, deliveries=child == DELIVER, using=using)
             states |= dict.fromkeys(found, SUCCEEDED)
     return states
 
 
-def _flag(ids: Collection[UUID], using: str) -> None:
-    for batch in batched(ids, queries.BATCH):
-        _flag_some(batch, [], using=using)
+def _flag_blocking(ids: Collection[UUID], using: str) -> None:
+    for batch in batched(ids, queries.BATCH_SIZE):
+        _flag_and_insert(batch, [], using=using)
 
 
-@compiled.once
-def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
+@compiled.cached_statement
+def _flag_and_insert(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
     """Set ``latching`` of locked jobs to BLOCKING, and insert ``latches`` in the same round trip."""
-    flag = updating(queries.jobs(ids, using).filter(latching=None), latching=BLOCKING)
-    return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
+    flag = compile_update(queries.jobs_by_id(ids, using).filter(latching=None), latching=BLOCKING)
+    return flag.combine_with(compile_insert([Latch(**each) for each in latches], using=using), using=using)
 
 
-def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
+def _lock_failed_parents(ids: Collection[UUID], using: str) -> dict[UUID, int]:
     """Lock failed parents that are about to open a latch, and return their states.
 
     The lock makes a requeue of the parent wait, so that the requeue sees the opened latch. A parent that
     another transaction has locked counts as READY, because that transaction may be a requeue.
     """
-    locked = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
-    return dict.fromkeys(queries.states(set(ids) - locked.keys(), using), READY) | locked
+    locked = _lock_available_parents(ids, REQUEUEABLE, _read_states_and_keys(ids, using)[1], using)
+    return dict.fromkeys(queries.states_by_id(set(ids) - locked.keys(), using), READY) | locked
 
 
-def _lock_free_parents(
+def _lock_available_parents(
     ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
     """Lock the unlocked jobs that are in one of the states ``among``, keys first, and return their states.
@@ -180,22 +192,22 @@ def _lock_free_parents(
     job could deadlock: the caller would wait for the key, while the key's holder waits for the job.
     """
     locked: dict[UUID, int] = {}
-    for batch in batched(sorted(ids), queries.BATCH):
-        allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
-        free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
+    for batch in batched(sorted(ids), queries.BATCH_SIZE):
+        allowed = held_keys.filter_lockable([key_ids[id] for id in batch if id in key_ids], using=using)
+        free = {key_id for (key_id,) in _lock_available_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
-        locked |= _lock(wanted, among, skip_locked, using, savepoint=savepoint)
+        locked |= _lock_in_states(wanted, among, skip_locked, using, savepoint=savepoint)
     return locked
 
 
-@compiled.once
-def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
-    return selecting(
+@compiled.cached_statement
+def _lock_available_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
+    return compile_select(
         skip_locked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk")
     )
 
 
-def _lock(
+def _lock_in_states(
     ids: Collection[UUID], among: Collection[int], how: queries.Locking, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
     """Lock the jobs that are in one of the states ``among``, and return their states. Lock no other job.
@@ -203,9 +215,9 @@ def _lock(
     PostgreSQL needs a ``savepoint`` to release the lock on another job. Without one, this raises Moved.
     """
     if ids and not is_postgres(using):
-        return dict(queries.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
+        return dict(queries.read_states([*ids, UNUSED_ID], among=tuple(among), how=how, using=using))
     while ids:
-        with undone_if_moved(using, savepoint=savepoint):
+        with rollback_if_moved(using, savepoint=savepoint):
             states = dict(queries.read_states(ids, how=how, using=using))
             ids = [id for id, state in states.items() if state in among]
             if len(ids) < len(states):
@@ -214,19 +226,19 @@ def _lock(
     return {}
 
 
-def change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
+def set_ended_as(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
     """Open or shut latches. Update by primary key, because MySQL would wait for other rows that it scans."""
-    for batch in batched(latches.values_list("pk", flat=True), queries.BATCH):
+    for batch in batched(latches.values_list("pk", flat=True), queries.BATCH_SIZE):
         Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
 
 
-def not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+def jobs_not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     """Return the existing jobs that may run, or have run, before one of these parents has ended."""
-    states = queries.states((parent.id for parent in parents), using)
+    states = queries.states_by_id((parent.id for parent in parents), using)
     unfinished = {id for id, state in states.items() if state in UNFINISHED}
     unsuccessful = {id for id, state in states.items() if state != SUCCEEDED}
-    own, latched = queries.states(job_ids, using), defaultdict[UUID, set[UUID]](set)
-    for batch in batched(job_ids, queries.BATCH):
+    own, latched = queries.states_by_id(job_ids, using), defaultdict[UUID, set[UUID]](set)
+    for batch in batched(job_ids, queries.BATCH_SIZE):
         latches = Latch.objects.using(using).filter(child_id__in=batch)
         for child, parent in latches.values_list("child_id", "parent_id"):
             latched[child].add(parent)
@@ -235,75 +247,79 @@ def not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, usi
 
 def parents_of(job_id: UUID, *, using: str) -> set[UUID]:
     """Return the ids of a job's parents."""
-    latches = Latch.objects.using(using).filter(child_id=job_id).exclude(queries.only_orders())
+    latches = Latch.objects.using(using).filter(child_id=job_id).exclude(queries.is_ordering_latch())
     return set(latches.values_list("parent_id", flat=True))
 
 
-def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
+def relatch_requeued_jobs(job_ids: Collection[UUID], *, using: str) -> None:
     """Make jobs that were just requeued, and are locked, wait again for parents that have not succeeded."""
     latches = Latch.objects.using(using)
     candidates = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
     changes, held = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
-    found = candidates.values_list("pk", "child_id", "parent_id", "if_failed", queries.column_of("parent_id"))
+    found = candidates.values_list(
+        "pk", "child_id", "parent_id", "if_failed", queries.job_column("parent_id")
+    )
     failed = {
-        parent for *_, parent, if_failed, state in found if state in REQUEUEABLE and opens(if_failed, state)
+        parent
+        for *_, parent, if_failed, state in found
+        if state in REQUEUEABLE and opens_latch(if_failed, state)
     }
-    checked = _still_failed(failed, using)
+    checked = _lock_failed_parents(failed, using)
     for pk, child, parent, if_failed, read in found:
         state = CANCELLED if read is None else read
         if if_failed == IfFailed.RUN_ANYWAY:
             state = checked.get(parent, state)
-        if opens(if_failed, state):
+        if opens_latch(if_failed, state):
             changes[state, if_failed].append(pk)
         else:
-            changes[None, HOLD if cancels(if_failed, state) else if_failed].append(pk)
+            changes[None, HOLD if cancels_child(if_failed, state) else if_failed].append(pk)
             held.add(child)
     for (ended_as, if_failed), pks in changes.items():
-        for batch in batched(pks, queries.BATCH):
+        for batch in batched(pks, queries.BATCH_SIZE):
             # A shut latch is fresh, because the parent may end before this commits and see no waiting child.
             latches.filter(pk__in=batch).update(
                 ended_as=ended_as, if_failed=if_failed, fresh=ended_as is None or None
             )
-    queries.jobs(held, using).update(state=WAITING, lane=None)
+    queries.jobs_by_id(held, using).update(state=WAITING, lane=None)
 
 
-def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
+def children_freed_by_failure(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return the pending children whose latch was opened by the failure of one of these parents."""
-    latches = _opened_by_failure(parent_ids, using).alias(state=queries.column_of("child_id"))
+    latches = _opened_by_failure(parent_ids, using).alias(state=queries.job_column("child_id"))
     return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
 
 
-def call_back(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, using: str) -> None:
+def reblock_children(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, using: str) -> None:
     """Make children wait again for parents that were just requeued, and are locked.
 
     A child that a worker claims first has already started, and keeps running.
     """
-    locked = _lock(child_ids, PENDING, waiting, using)
+    locked = _lock_in_states(child_ids, PENDING, lock_rows, using)
     latches = _opened_by_failure(parent_ids, using).filter(child_id__in=locked)
     pairs = list(latches.values_list("parent_id", "child_id"))
-    change(latches, using, ended_as=None)
-    _flag({parent for parent, _ in pairs}, using)
-    queries.jobs({child for _, child in pairs}, using).update(state=WAITING, lane=None)
+    set_ended_as(latches, using, ended_as=None)
+    _flag_blocking({parent for parent, _ in pairs}, using)
+    queries.jobs_by_id({child for _, child in pairs}, using).update(state=WAITING, lane=None)
 
 
 def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Latch]:
     return Latch.objects.using(using).filter(parent_id__in=parent_ids, ended_as__in=REQUEUEABLE)
 
 
-def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
+def convert_holds_to_waits(parent_ids: Collection[UUID], *, using: str) -> None:
     """Change HOLD latches to WAIT, so that discarding these locked parents cancels the requeued children.
 
     A locked latch is skipped: it belongs to a child that is being requeued, and that child may keep waiting.
     """
-    held = queries.shut(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
-    for batch in batched(held.values_list("pk", flat=True), queries.BATCH):
+    held = queries.shut_latches(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
+    for batch in batched(held.values_list("pk", flat=True), queries.BATCH_SIZE):
         locked = list(skip_locked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=locked).update(if_failed=IfFailed.WAIT)
 
 
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
     """Let locked jobs run without their parents. A replacement still waits for older generations."""
-    shut = queries.shut(using).filter(child_id__in=job_ids)
-    change(shut.exclude(queries.only_orders()), using, ended_as=BY_HAND)
+    shut = queries.shut_latches(using).filter(child_id__in=job_ids)
+    set_ended_as(shut.exclude(queries.is_ordering_latch()), using, ended_as=BY_HAND)
     free = set(job_ids) - set(shut.values_list("child_id", flat=True))
-    queries.jobs(free, using).filter(queries.AFTER_OTHERS).update(state=READY)
+    queries.jobs_by_id(free, using).filter(queries.WAITS_FOR_OTHER_JOBS).update(state=READY)

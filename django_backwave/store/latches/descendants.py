@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.db.models import Case, OuterRef, Q, Subquery, When
 
-from django_backwave.core.latches import AFTER_CAUSE, BY_HAND, IfFailed, cancels
+from django_backwave.core.latches import AFTER_CAUSE, BY_HAND, IfFailed, cancels_child
 from django_backwave.core.states import CANCELLED, SUCCEEDED
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
@@ -17,28 +17,28 @@ from django_backwave.store.latches import queries
 CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
 
 
-def cancelled(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
+def cancelled_descendants(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return the children of these jobs that a parent's end has cancelled, recursively."""
     child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
-    latches = _binding(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
+    latches = _latches_needing_success(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
     found, level = set[UUID](), parent_ids
     while level:
-        batches = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH))
+        batches = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH_SIZE))
         level = {id for batch in batches for id in batch.values_list("child_id", flat=True)} - found
         found |= level
     return sorted(found)
 
 
-def free_to_return(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
+def restorable_jobs(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return the cancelled jobs that no parent would cancel again after a requeue, parents first."""
     blockers: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
     children = defaultdict[UUID, list[UUID]](list)
     state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
-    for batch in batched(job_ids, queries.BATCH):
-        latches = _binding(using).filter(child_id__in=batch)
+    for batch in batched(job_ids, queries.BATCH_SIZE):
+        latches = _latches_needing_success(using).filter(child_id__in=batch)
         rows = latches.values_list("child_id", "parent_id", "if_failed", state)
         for child, parent, if_failed, parent_state in rows:
-            if parent_state in (None, CANCELLED) or cancels(if_failed, parent_state):
+            if parent_state in (None, CANCELLED) or cancels_child(if_failed, parent_state):
                 blockers[child].add(parent)
                 children[parent].append(child)
     free = [id for id in job_ids if not blockers[id]]
@@ -50,7 +50,7 @@ def free_to_return(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
     return free
 
 
-def _binding(using: str) -> Readable[Latch]:
+def _latches_needing_success(using: str) -> Readable[Latch]:
     """Return the latches whose children still need their parents' success."""
     latches = Latch.objects.using(using).exclude(if_failed=IfFailed.RUN_ANYWAY)
     return latches.exclude(ended_as__in=(SUCCEEDED, BY_HAND))

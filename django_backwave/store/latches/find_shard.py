@@ -10,29 +10,29 @@ from django.db import DatabaseError, InterfaceError, connections
 from django_backwave import conf
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.jsontext import decode_json
-from django_backwave.core.latches import in_another_shard
+from django_backwave.core.latches import other_shard_message
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.store.database.unresponsive import unless_silent
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.latches import queries
 
 
-def refuse(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
+def refuse_parents_in_other_shards(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
     """Raise InvalidJob if a parent is in another shard, or on its way to one. Skip unreachable shards."""
     others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
-    for id, there in find(parent_ids, others):
+    for id, there in locate_jobs(parent_ids, others):
         if there != using:
-            raise InvalidJob(in_another_shard(name, id, there, using))
+            raise InvalidJob(other_shard_message(name, id, there, using))
 
 
-def find(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
+def locate_jobs(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
     """Yield each job that these databases hold or deliver, with its shard. Skip unreachable databases."""
     for alias in aliases:
         in_transaction = caller_has_transaction(connections[alias])
         try:
-            with nullcontext() if in_transaction else unless_silent(alias):
-                found = dict(_homes(ids, alias))
+            with nullcontext() if in_transaction else fail_if_unresponsive(alias):
+                found = dict(_locate_in_database(ids, alias))
         except (DatabaseError, InterfaceError):
             if in_transaction:  # the caller's transaction is now broken, so the caller must see the error
                 raise
@@ -40,9 +40,9 @@ def find(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, 
         yield from found.items()
 
 
-def _homes(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
+def _locate_in_database(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
     """Yield the jobs found in one database, each with its shard. A delivery has the id of its job."""
-    for batch in batched(ids, queries.BATCH):
+    for batch in batched(ids, queries.BATCH_SIZE):
         jobs = Job.objects.using(alias).filter(pk__in=batch)
         yield from ((id, alias) for id in jobs.exclude(name=DELIVER).values_list("pk", flat=True))
         for id, payload in jobs.filter(name=DELIVER).values_list("pk", "payload"):

@@ -15,7 +15,7 @@ from uuid import UUID
 from django.db.models import Exists, Expression, OuterRef, Q, QuerySet
 from django.db.models.functions import Coalesce
 
-from django_backwave.base.internal_signals import cut_short
+from django_backwave.base.internal_signals import jobs_cut_short
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.latches import BY_HAND, ORDER, IfFailed, Parent
 from django_backwave.core.outcome import SUPERSEDED_CAUSE
@@ -24,62 +24,67 @@ from django_backwave.core.work import NewJob
 from django_backwave.models import Latch, Mark
 from django_backwave.store.common import end_columns
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import write_transaction
 from django_backwave.store.latches import add, queries, unblock
 
 
-def after_older(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
+def latch_to_older_generations(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
     """Write the latches of a new job to older generations of its key, and return the job to insert."""
-    left_out = _in_steps(older, using) | {parent.id for parent in job.after}
+    left_out = _jobs_with_steps(older, using) | {parent.id for parent in job.after}
     if not (ids := [pk for pk in older if pk not in left_out]):
         return job
     child = job._replace(after=tuple(map(Parent, ids)), if_failed=IfFailed.RUN_ANYWAY, ended_parents=())
-    waits = add.for_new([child], savepoint=True, using=using)
+    waits = add.latch_new_jobs([child], savepoint=True, using=using)
     marks = (Latch(parent_id=pk, child_id=job.id, if_failed=ORDER, ended_as=BY_HAND) for pk in ids)
     Latch.objects.using(using).bulk_create(marks)
     return job._replace(state=WAITING, lane=None) if waits else job
 
 
-def make_way(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
+def make_way_for_replacements(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
     """Stop these jobs from blocking their replacements while they wait to resume; return whether any did.
 
     A job with steps continues alongside its replacement. Any other job is cancelled once its replacement is
     due, unless it has children, which would be cancelled too. Locked jobs are left to the next sweep.
     """
-    at = clock.instant(using, now)
-    if not job_ids or not (found := _in_the_way(job_ids, at, using)):
+    at = clock.current_time(using, now)
+    if not job_ids or not (found := _jobs_to_make_way(job_ids, at, using)):
         return False
-    with writing(using):
-        locked = _in_the_way(queries.lock_free(found, using), at, using)
-        with_steps = _in_steps(locked, using)
-        latches = queries.shut(using).filter(queries.only_orders(), parent_id__in=with_steps)
-        children = queries.lock_free(list(latches.values_list("child_id", flat=True)), using)
-        add.change(latches.filter(child_id__in=children), using, ended_as=BY_HAND)
-        unblock.free(children, at, using)
+    with write_transaction(using):
+        locked = _jobs_to_make_way(queries.lock_skipping_locked(found, using), at, using)
+        with_steps = _jobs_with_steps(locked, using)
+        latches = queries.shut_latches(using).filter(queries.is_ordering_latch(), parent_id__in=with_steps)
+        children = queries.lock_skipping_locked(list(latches.values_list("child_id", flat=True)), using)
+        add.set_ended_as(latches.filter(child_id__in=children), using, ended_as=BY_HAND)
+        unblock.free_children(children, at, using)
         if stale := locked - with_steps:
-            queries.jobs(stale, using).update(
-                **end_columns.ended(JobState.CANCELLED, SUPERSEDED_CAUSE, at, using)
+            queries.jobs_by_id(stale, using).update(
+                **end_columns.columns_for_end(JobState.CANCELLED, SUPERSEDED_CAUSE, at, using)
             )
-            cut_short.send(None, job_ids=list(stale), using=using, killed=False)
+            jobs_cut_short.send(None, job_ids=list(stale), using=using, killed=False)
         return bool(children or stale)
 
 
 def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
     """Return the next due time of a replacement that waits for an older job. No index serves this query."""
-    latches = queries.shut(using).filter(queries.only_orders(), child__state=WAITING, child__due_at__gt=after)
+    latches = queries.shut_latches(using).filter(
+        queries.is_ordering_latch(), child__state=WAITING, child__due_at__gt=after
+    )
     return min(map(to_utc, latches.values_list("child__due_at", flat=True)), default=None)
 
 
-def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
+def _jobs_to_make_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
     """Return the jobs that have started, are pending again, and should no longer block their replacement."""
     marks = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
     if not (older := set(marks.values_list("parent_id", flat=True))):
         return set()
-    started = queries.jobs(older, using).filter(state__in=PENDING, attempt__gt=Coalesce("unstarted", 0))
-    holding = queries.shut(using).alias(state=queries.column_of("child_id")).filter(state=WAITING)
+    started = queries.jobs_by_id(older, using).filter(state__in=PENDING, attempt__gt=Coalesce("unstarted", 0))
+    holding = queries.shut_latches(using).alias(state=queries.job_column("child_id")).filter(state=WAITING)
     holding = holding.filter(parent_id=OuterRef("pk"))
-    replacements, children = holding.filter(queries.only_orders()), holding.exclude(queries.only_orders())
-    runs_beside = Exists(replacements) & Exists(_steps(using).filter(job=OuterRef("pk")))
+    replacements, children = (
+        holding.filter(queries.is_ordering_latch()),
+        holding.exclude(queries.is_ordering_latch()),
+    )
+    runs_beside = Exists(replacements) & Exists(_step_marks(using).filter(job=OuterRef("pk")))
     is_superseded = Exists(_due_and_unexpired(replacements, at)) & ~Exists(children)
     return set(started.filter(runs_beside | is_superseded).values_list("pk", flat=True))
 
@@ -87,15 +92,16 @@ def _in_the_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UU
 def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:
     """Return the latches whose child could start now if the latch were open."""
     timed = latches.alias(
-        due_at=queries.column_of("child_id", "due_at"), expires_at=queries.column_of("child_id", "expires_at")
+        due_at=queries.job_column("child_id", "due_at"),
+        expires_at=queries.job_column("child_id", "expires_at"),
     )
     return timed.filter(Q(expires_at__isnull=True) | Q(expires_at__gt=at), due_at__lte=at)
 
 
-def _in_steps(job_ids: Collection[UUID], using: str) -> set[UUID]:
+def _jobs_with_steps(job_ids: Collection[UUID], using: str) -> set[UUID]:
     """Return the jobs that have recorded a step. Such jobs may wait for days, and must not stop halfway."""
-    return set(_steps(using).filter(job_id__in=job_ids).values_list("job_id", flat=True).distinct())
+    return set(_step_marks(using).filter(job_id__in=job_ids).values_list("job_id", flat=True).distinct())
 
 
-def _steps(using: str) -> QuerySet[Mark]:
+def _step_marks(using: str) -> QuerySet[Mark]:
     return Mark.objects.using(using).filter(kind__isnull=False)

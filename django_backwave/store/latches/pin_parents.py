@@ -15,7 +15,7 @@ from django_backwave import conf
 from django_backwave.core.states import CANCELLED, GIVEN_UP, SUCCEEDED
 from django_backwave.models import Job, Latch
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import NOBODY, is_postgres
+from django_backwave.store.database.locking import UNUSED_ID, is_postgres
 from django_backwave.store.latches import queries
 
 
@@ -39,8 +39,8 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
         pin(states, wait=True, using=using)
     elif connection.vendor == "mysql":
         table = connection.ops.quote_name(Job._meta.db_table)
-        for batch in batched(_worth_a_wait(states, using), queries.BATCH):
-            ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, NOBODY)]
+        for batch in batched(_prunable_parents(states, using), queries.BATCH_SIZE):
+            ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, UNUSED_ID)]
             with connection.cursor() as cursor:
                 # No row has the state -1, so this waits for locks but keeps none.
                 cursor.execute(
@@ -50,14 +50,14 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
                 )
 
 
-def _worth_a_wait(states: Mapping[UUID, int], using: str) -> list[UUID]:
+def _prunable_parents(states: Mapping[UUID, int], using: str) -> list[UUID]:
     """Leave out failed jobs that are too new to prune, because MySQL would also wait for an open requeue."""
     found = [id for id, state in states.items() if state == SUCCEEDED]
     for setting, among in (("KEEP_DONE", {CANCELLED}), ("KEEP_DEAD", GIVEN_UP)):
         failed, keep = [id for id, state in states.items() if state in among], conf.seconds_or_none(setting)
-        for batch in batched(failed if keep is not None else (), queries.BATCH):
-            old = queries.jobs(batch, using).filter(
-                finished_at__lt=clock.after(clock.read(using), -(keep or 0))
+        for batch in batched(failed if keep is not None else (), queries.BATCH_SIZE):
+            old = queries.jobs_by_id(batch, using).filter(
+                finished_at__lt=clock.add_seconds(clock.read(using), -(keep or 0))
             )
             found += old.values_list("pk", flat=True)
     return found

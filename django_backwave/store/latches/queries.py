@@ -13,37 +13,37 @@ from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import compiled
-from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.database.compiled import Statement, compile_select
 from django_backwave.store.database.locking import skip_locked
 
 #: Matches jobs that wait for other jobs. A WAITING job with a lane waits for a limit instead.
-AFTER_OTHERS = Q(state=WAITING, lane=None)
+WAITS_FOR_OTHER_JOBS = Q(state=WAITING, lane=None)
 
 type Locking = Callable[..., QuerySet[Job]]
 
 #: Ids per statement.
-BATCH = 1000
+BATCH_SIZE = 1000
 
 
-def shut(using: str) -> Readable[Latch]:
+def shut_latches(using: str) -> Readable[Latch]:
     """Return the shut latches, which make their children wait."""
     return Latch.objects.using(using).filter(ended_as=None)
 
 
-def only_orders() -> Exists:
+def is_ordering_latch() -> Exists:
     """Return the condition that a latch only orders two generations of a key, and has no real parent."""
     pair = Latch.objects.filter(parent_id=OuterRef("parent_id"), child_id=OuterRef("child_id"))
     return Exists(pair.filter(ended_as=BY_HAND, if_failed=ORDER))
 
 
-def jobs(ids: Collection[UUID], using: str) -> QuerySet[Job]:
+def jobs_by_id(ids: Collection[UUID], using: str) -> QuerySet[Job]:
     """Return jobs by id, in the order in which they are locked."""
     return Job.objects.using(using).filter(pk__in=ids).order_by("pk")
 
 
-def states(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
+def states_by_id(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
     """Return the state of each job that exists."""
-    return {pk: state for batch in batched(ids, BATCH) for pk, state in read_states(batch, using=using)}
+    return {pk: state for batch in batched(ids, BATCH_SIZE) for pk, state in read_states(batch, using=using)}
 
 
 def state_for_children() -> Case:
@@ -52,28 +52,28 @@ def state_for_children() -> Case:
     return Case(done, default="state", output_field=SmallIntegerField())
 
 
-def with_patient_children(parents: Any) -> Any:
+def with_waiting_children(parents: Any) -> Any:
     """Filter ``parents`` to those with a child that waits for their success, even after a failure."""
-    patient = shut(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
-    holding = patient.alias(state=column_of("child_id")).filter(state=WAITING)
-    return parents.alias(latch=any_of(holding, "parent_id")).filter(latch__isnull=False)
+    patient = shut_latches(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
+    holding = patient.alias(state=job_column("child_id")).filter(state=WAITING)
+    return parents.alias(latch=any_latch_id(holding, "parent_id")).filter(latch__isnull=False)
 
 
-def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:
+def lock_skipping_locked(ids: Collection[UUID], using: str) -> dict[UUID, int]:
     """Lock the jobs that nobody else has locked, and return their states."""
     return dict(read_states(list(ids), how=skip_locked, using=using))
 
 
-@compiled.once
+@compiled.cached_statement
 def read_states(
     ids: Collection[UUID], *, among: tuple[int, ...] = (), how: Locking | None = None, using: str
 ) -> Statement:
     """Read the id and state of jobs. ``among``, if given, filters by state, and ``how`` locks the rows."""
-    found = jobs(ids, using).filter(state__in=among) if among else jobs(ids, using)
-    return selecting((how(found, using=using) if how else found).values_list("pk", "state"))
+    found = jobs_by_id(ids, using).filter(state__in=among) if among else jobs_by_id(ids, using)
+    return compile_select((how(found, using=using) if how else found).values_list("pk", "state"))
 
 
-def any_of(latches: QuerySet[Latch], side: str) -> Any:
+def any_latch_id(latches: QuerySet[Latch], side: str) -> Any:
     """Return a subquery for a job query: the id of any latch whose column ``side`` has the job, or NULL.
 
     Unlike with EXISTS, the planner can't turn this into a join that reads all latches.
@@ -82,6 +82,6 @@ def any_of(latches: QuerySet[Latch], side: str) -> Any:
     return Subquery(own.values("pk")[:1])
 
 
-def column_of(side: str, column: str = "state") -> Any:
+def job_column(side: str, column: str = "state") -> Any:
     """Return a subquery for a latch query: a column of the job in ``side``, or NULL if the job is gone."""
     return Subquery(Job.objects.filter(pk=OuterRef(side)).values(column))

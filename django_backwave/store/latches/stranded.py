@@ -13,19 +13,19 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import QuerySet
 
-from django_backwave.core.latches import opens
+from django_backwave.core.latches import opens_latch
 from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.models import Job, Latch
-from django_backwave.models.fields import by_instant
-from django_backwave.models.readable import require
+from django_backwave.models.fields import timestamp_order
+from django_backwave.models.readable import require_readable
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import by_index, writing
+from django_backwave.store.database.locking import force_index, write_transaction
 from django_backwave.store.latches import queries, unblock
 
 #: The number of waiting jobs that one statement checks.
-SLICE = 5000
+BATCH_SIZE = 5000
 
 # Unlike with EXISTS, the planner can't turn these subqueries into joins that read all latches. A job with no
 # latch is left alone: nothing says that its parents have ended.
@@ -37,7 +37,7 @@ _STRANDED = """
 """
 
 
-class Place(NamedTuple):
+class IndexPosition(NamedTuple):
     """The position of a waiting job in the index."""
 
     queue: str
@@ -47,11 +47,11 @@ class Place(NamedTuple):
     id: UUID
 
 
-class Search:
+class StrandedChildScan:
     """One worker's repeating scan of the waiting jobs, in index order, one batch at a time."""
 
     def __init__(self) -> None:
-        self._last: Place | None = None
+        self._last: IndexPosition | None = None
 
     @property
     def is_under_way(self) -> bool:
@@ -62,18 +62,18 @@ class Search:
     def step(self, *, using: str, now: datetime | None = None) -> list[UUID]:
         """Free or cancel the stranded children in the next batch, and return their ids."""
         found, last = list[UUID](), None
-        with by_index("backwave_waiting", using):
-            for jobs in _behind(self._last, using):
+        with force_index("backwave_waiting", using):
+            for jobs in _ranges_after(self._last, using):
                 found += _stranded_among(jobs, using)
-                if last := _end_of_slice(jobs, using):
+                if last := _end_of_batch(jobs, using):
                     break
         self._last = last
-        return [pk for ids in batched(found, unblock.SLICE) for pk in _release(ids, using, now)]
+        return [pk for ids in batched(found, unblock.BATCH_SIZE) for pk in _free_or_cancel(ids, using, now)]
 
 
-def _behind(last: Place | None, using: str) -> list[QuerySet[Job]]:
+def _ranges_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]:
     """Return the index ranges after a position. A single query with OR would read from the index's start."""
-    vendor, order = connections[using].vendor, (by_instant("due_at"), "id")
+    vendor, order = connections[using].vendor, (timestamp_order("due_at"), "id")
     jobs = waiting_jobs(using).order_by("queue", "lane", "-priority", *order)
     if vendor == "sqlite":  # here the children are in the claim's index
         jobs = jobs.order_by("queue", "priority", *order)
@@ -99,7 +99,7 @@ def _behind(last: Place | None, using: str) -> list[QuerySet[Job]]:
 
 def _stranded_among(jobs: QuerySet[Job], using: str) -> list[UUID]:
     connection = connections[using]
-    sql, params = jobs.values("id", "lane")[:SLICE].query.get_compiler(using).as_sql()
+    sql, params = jobs.values("id", "lane")[:BATCH_SIZE].query.get_compiler(using).as_sql()
     with connection.cursor() as cursor:
         cursor.execute(
             _STRANDED.format(jobs=sql, latches=connection.ops.quote_name(Latch._meta.db_table)), params
@@ -107,21 +107,23 @@ def _stranded_among(jobs: QuerySet[Job], using: str) -> list[UUID]:
         return [UUID(str(pk)) for (pk,) in cursor.fetchall()]
 
 
-def _end_of_slice(jobs: QuerySet[Job], using: str) -> Place | None:
+def _end_of_batch(jobs: QuerySet[Job], using: str) -> IndexPosition | None:
     """Return the position of the last job of a full batch, or None if there are fewer jobs."""
-    for row in jobs.values_list(*Place._fields)[SLICE - 1 : SLICE]:
+    for row in jobs.values_list(*IndexPosition._fields)[BATCH_SIZE - 1 : BATCH_SIZE]:
         _, _, priority, due_at, _ = row
-        require(isinstance(priority, int) and isinstance(due_at, datetime))
-        return Place._make(row)
+        require_readable(isinstance(priority, int) and isinstance(due_at, datetime))
+        return IndexPosition._make(row)
     return None
 
 
-def _release(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
+def _free_or_cancel(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
     """Free or cancel children as their last parent's end should have. Locked ones wait for the next pass."""
-    with writing(using):
-        locked = queries.jobs(list(queries.lock_free(child_ids, using)), using).filter(queries.AFTER_OTHERS)
+    with write_transaction(using):
+        locked = queries.jobs_by_id(list(queries.lock_skipping_locked(child_ids, using)), using).filter(
+            queries.WAITS_FOR_OTHER_JOBS
+        )
         # Check again under the lock, because a requeue may have shut a latch since the scan.
-        shut = queries.any_of(queries.shut(using), "child_id")
+        shut = queries.any_latch_id(queries.shut_latches(using), "child_id")
         ids = [pk for pk, latch in locked.values_list("pk", shut) if latch is None]
         failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
         doomed = {
@@ -129,10 +131,10 @@ def _release(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> l
             for child, parent, if_failed, state in failures.values_list(
                 "child_id", "parent_id", "if_failed", "ended_as"
             )
-            if state is not None and not opens(if_failed, state)
+            if state is not None and not opens_latch(if_failed, state)
         }
-        at = clock.instant(using, now)
-        for (parent, state), children in unblock.grouped(doomed.items()).items():
-            unblock.cancel(children, parent, state, at, using)
-        unblock.free(set(ids) - doomed.keys(), at, using)
+        at = clock.current_time(using, now)
+        for (parent, state), children in unblock.group_by_key(doomed.items()).items():
+            unblock.cancel_children(children, parent, state, at, using)
+        unblock.free_children(set(ids) - doomed.keys(), at, using)
     return ids

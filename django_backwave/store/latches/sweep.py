@@ -17,11 +17,11 @@ from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import skip_locked, writing
+from django_backwave.store.database.locking import skip_locked, write_transaction
 from django_backwave.store.latches import generation_order, queries, unblock
 
 
-class Swept(NamedTuple):
+class SweepResult(NamedTuple):
     """The result of one sweep of the latches."""
 
     unblocked: bool  # children may have become ready
@@ -43,101 +43,111 @@ class Pager:
         return page
 
 
-def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
+def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the queries for the fresh latches and the flagged parents that a ``LatchSweeper`` checks."""
     jobs = Job.objects.using(using)
     parents = jobs.filter(latching__in=[BLOCKING, MUST_UNBLOCK]).order_by("latching")
-    return [_fresh(using).order_by("pk"), parents]
+    return [_fresh_latches(using).order_by("pk"), parents]
 
 
-def _fresh(using: str) -> Readable[Latch]:
+def _fresh_latches(using: str) -> Readable[Latch]:
     return Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean would not use the index
 
 
-class Sweeper:
+class LatchSweeper:
     """One worker's sweeps of the latches, with the position of each of their three scans."""
 
     def __init__(self) -> None:
-        self._fresh = Pager(queries.BATCH)
-        self._blocking = Pager(queries.BATCH)
-        self._to_unblock = Pager(unblock.SLICE)
+        self._fresh = Pager(queries.BATCH_SIZE)
+        self._blocking = Pager(queries.BATCH_SIZE)
+        self._to_unblock = Pager(unblock.BATCH_SIZE)
         # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
-        self._again = False
-        self._in_a_hurry = False  # unblocking has a backlog, so the search for unmarked parents waits
+        self._needs_another_pass = False
+        self._has_backlog = False  # unblocking has a backlog, so the search for unmarked parents waits
 
     @quarantining_unreadable
-    def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
+    def sweep(self, *, using: str, now: datetime | None = None) -> SweepResult:
         """Flag the parents of a batch of fresh latches, or unblock a batch of children, or both."""
-        jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
+        jobs, unblocked = Job.objects.using(using), unblock.UnblockResult()
         if self._to_unblock.last_id is None:
-            fresh = _fresh(using).only("parent_id").readable()
-            unblocked = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
-            self._again |= bool(unblocked.latches)
+            fresh = _fresh_latches(using).only("parent_id").readable()
+            unblocked = flag_fresh_parents(self._fresh.next(fresh, "parent_id"), using=using, now=now)
+            self._needs_another_pass |= bool(unblocked.latches)
             if self._fresh.last_id is not None:
-                return Swept(unblocked=bool(unblocked.latches), more=True)
+                return SweepResult(unblocked=bool(unblocked.latches), more=True)
         made_way = False
-        if not self._in_a_hurry:
+        if not self._has_backlog:
             blocking = self._blocking.next(jobs.filter(latching=BLOCKING), "state")
-            _find_unmarked(blocking, using)
-            made_way = generation_order.make_way(
+            _flag_unmarked_parents(blocking, using)
+            made_way = generation_order.make_way_for_replacements(
                 [pk for pk in blocking if blocking[pk] in PENDING], using=using, now=now
             )
-        done = unblock_some(
+        done = unblock_batch(
             self._to_unblock.next(jobs.filter(latching=MUST_UNBLOCK), "latching"), using=using, now=now
         )
-        self._again |= done.latches >= unblock.SLICE or bool(done.cancelled)
-        self._in_a_hurry = self._again or self._to_unblock.last_id is not None
-        self._again &= self._to_unblock.last_id is not None
-        return Swept(unblocked=bool(unblocked.latches or done.latches or made_way), more=self._in_a_hurry)
+        self._needs_another_pass |= done.latches >= unblock.BATCH_SIZE or bool(done.cancelled)
+        self._has_backlog = self._needs_another_pass or self._to_unblock.last_id is not None
+        self._needs_another_pass &= self._to_unblock.last_id is not None
+        return SweepResult(
+            unblocked=bool(unblocked.latches or done.latches or made_way), more=self._has_backlog
+        )
 
 
-def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
+def flag_fresh_parents(
+    fresh: dict[int, UUID], *, using: str, now: datetime | None = None
+) -> unblock.UnblockResult:
     """Flag the parents of fresh latches. A parent that is gone counts as cancelled."""
     if not fresh:
-        return unblock.Unblocked()
+        return unblock.UnblockResult()
     latches, parents = Latch.objects.using(using), set(fresh.values())
-    with writing(using):
-        locked = queries.lock_free(parents, using)
+    with write_transaction(using):
+        locked = queries.lock_skipping_locked(parents, using)
         of_locked = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in locked])
         latch_ids = list(skip_locked(of_locked, using=using).values_list("pk", flat=True))
         latches.filter(pk__in=latch_ids).update(fresh=None)
         failpoint("announce: latches written")
-        _flag(locked, using)
+        _set_latching(locked, using)
         others = parents - locked.keys()
-        gone = dict.fromkeys(others - queries.states(others, using).keys(), CANCELLED)
+        gone = dict.fromkeys(others - queries.states_by_id(others, using).keys(), CANCELLED)
         return unblock.open_latches(gone, gone=True, using=using, now=now)
 
 
-def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
+def unblock_batch(
+    job_ids: Collection[UUID], *, using: str, now: datetime | None = None
+) -> unblock.UnblockResult:
     """Unblock a batch of the children of these ended jobs. Locked jobs are skipped."""
     if not job_ids:
-        return unblock.Unblocked()
-    with writing(using):
-        return unblock.unblock_children(queries.lock_free(job_ids, using), using=using, now=now)
+        return unblock.UnblockResult()
+    with write_transaction(using):
+        return unblock.unblock_children(queries.lock_skipping_locked(job_ids, using), using=using, now=now)
 
 
-def _find_unmarked(blocking: dict[UUID, int], using: str) -> None:
+def _flag_unmarked_parents(blocking: dict[UUID, int], using: str) -> None:
     """Set MUST_UNBLOCK on parents that a release without latches has ended, and so left BLOCKING."""
-    flags = unblock.flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
+    flags = unblock.correct_flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
     if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
-        with writing(using):
-            _flag(queries.lock_free(unmarked, using), using)
+        with write_transaction(using):
+            _set_latching(queries.lock_skipping_locked(unmarked, using), using)
 
 
-def _flag(states: dict[UUID, int], using: str) -> None:
-    for has_ended, ids in unblock.grouped((pk, state in TERMINAL) for pk, state in states.items()).items():
+def _set_latching(states: dict[UUID, int], using: str) -> None:
+    for has_ended, ids in unblock.group_by_key(
+        (pk, state in TERMINAL) for pk, state in states.items()
+    ).items():
         flag = MUST_UNBLOCK if has_ended else BLOCKING
-        queries.jobs(ids, using).exclude(latching=flag).update(latching=flag)
+        queries.jobs_by_id(ids, using).exclude(latching=flag).update(latching=flag)
 
 
-def give_up(old: QuerySet[Job], *, using: str) -> None:
+def cancel_waiting_children(old: QuerySet[Job], *, using: str) -> None:
     """Have the sweep cancel the children that still wait for these failed jobs, so that every job ends."""
-    ids = list(old.filter(latching=BLOCKING).values_list("pk", flat=True)[: unblock.SLICE])
+    ids = list(old.filter(latching=BLOCKING).values_list("pk", flat=True)[: unblock.BATCH_SIZE])
     if not ids:
         return
-    with writing(using):
+    with write_transaction(using):
         locked = dict(skip_locked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
-        waiting = queries.shut(using).filter(parent_id__in=locked, if_failed__in=(IfFailed.WAIT, HOLD))
-        pks = list(skip_locked(waiting[: 10 * queries.BATCH], using=using).values_list("pk", flat=True))
+        waiting = queries.shut_latches(using).filter(
+            parent_id__in=locked, if_failed__in=(IfFailed.WAIT, HOLD)
+        )
+        pks = list(skip_locked(waiting[: 10 * queries.BATCH_SIZE], using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
-        _flag(locked, using)
+        _set_latching(locked, using)

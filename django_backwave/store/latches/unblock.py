@@ -14,23 +14,29 @@ from uuid import UUID
 from django.db.models import Expression, Q
 from django.db.models.functions import Greatest
 
-from django_backwave.core.latches import AFTER_CAUSE, BLOCKING, MUST_UNBLOCK, concerned, opens
+from django_backwave.core.latches import (
+    AFTER_CAUSE,
+    BLOCKING,
+    MUST_UNBLOCK,
+    opens_latch,
+    policies_triggered_by,
+)
 from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
 from django_backwave.store.common import end_columns
 from django_backwave.store.database import clock, compiled, notify
-from django_backwave.store.database.compiled import Statement, selecting, updating
+from django_backwave.store.database.compiled import Statement, compile_select, compile_update
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import queries
 
 #: About this many latches are opened in one transaction.
-SLICE = 250
+BATCH_SIZE = 250
 
 #: The most batches of latches that are read while skipping latches whose children are locked.
-LOOKS = 40
+MAX_SKIPPED_BATCHES = 40
 
 
-class Unblocked(NamedTuple):
+class UnblockResult(NamedTuple):
     """The result of opening a batch of latches."""
 
     latches: int = 0  # how many latches were opened
@@ -40,175 +46,183 @@ class Unblocked(NamedTuple):
 
 def unblock_children(
     job_ids: Collection[UUID], *, succeeded: Collection[UUID] = (), using: str, now: datetime | None = None
-) -> Unblocked:
+) -> UnblockResult:
     """Open up to one batch of the latches of these locked jobs, and make their children READY or cancel them.
 
     Jobs in ``job_ids`` are ignored unless they are MUST_UNBLOCK. ``succeeded``: further jobs that the caller
     knows to have succeeded, so that their state need not be read.
     """
-    states = dict(_to_unblock(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
+    states = dict(_select_to_unblock(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
     if not states:
-        return Unblocked()
+        return UnblockResult()
     unblocked = open_latches(states, using=using, now=now)
     unfinished = {id: state for id, state in states.items() if not (unblocked.is_all and state == SUCCEEDED)}
-    for flag, ids in grouped(flags(unfinished, using).items()).items():
+    for flag, ids in group_by_key(correct_flags(unfinished, using).items()).items():
         if flag != MUST_UNBLOCK:
             _lower_flags(ids, flag=flag, using=using)
     return unblocked
 
 
-@compiled.once
-def _to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
-    ended = queries.jobs(ids, using).filter(latching=MUST_UNBLOCK)
-    return selecting(ended.values_list("pk", queries.state_for_children()))
+@compiled.cached_statement
+def _select_to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
+    ended = queries.jobs_by_id(ids, using).filter(latching=MUST_UNBLOCK)
+    return compile_select(ended.values_list("pk", queries.state_for_children()))
 
 
-@compiled.once
+@compiled.cached_statement
 def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Statement:
-    return _lowering(ids, flag, using)
+    return _lower_flags_statement(ids, flag, using)
 
 
-def _lowering(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
-    return updating(queries.jobs(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
+def _lower_flags_statement(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
+    return compile_update(queries.jobs_by_id(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
 
 
-def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
+def correct_flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
     """Return the ``latching`` that parents in these states should have.
 
     A failed parent stays BLOCKING while children wait for it, so a requeue need not look at them.
     """
     return {
         pk: MUST_UNBLOCK if has_due else BLOCKING if has_shut else None
-        for state, ids in grouped(states.items()).items()
-        for pk, has_due, has_shut in _shut_latches(ids, concerned(state), using=using)
+        for state, ids in group_by_key(states.items()).items()
+        for pk, has_due, has_shut in _select_shut_status(ids, policies_triggered_by(state), using=using)
     }
 
 
-@compiled.once
-def _shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
-    shut = queries.shut(using)
-    due = queries.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
-    return selecting(queries.jobs(ids, using).values_list("pk", due, queries.any_of(shut, "parent_id")))
+@compiled.cached_statement
+def _select_shut_status(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
+    shut = queries.shut_latches(using)
+    due = queries.any_latch_id(shut.filter(if_failed__in=if_failed), "parent_id")
+    return compile_select(
+        queries.jobs_by_id(ids, using).values_list("pk", due, queries.any_latch_id(shut, "parent_id"))
+    )
 
 
 def open_latches(
     states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
-) -> Unblocked:
+) -> UnblockResult:
     """Open a batch of the latches whose ``if_failed`` reacts to the parent's state; free or cancel children.
 
     For parents that are ``gone``, ``if_failed`` does not matter. If no latch is left out, this clears
     ``latching`` of the parents that succeeded. A latch that is written later is fresh, so the sweep sets the
     flag again.
     """
-    groups = grouped(states.items()).items()
-    due = [{"ids": ids, "if_failed": None if gone else concerned(state)} for state, ids in groups]
-    latches, is_all = _with_locked_children(due, using)
+    groups = group_by_key(states.items()).items()
+    due = [{"ids": ids, "if_failed": None if gone else policies_triggered_by(state)} for state, ids in groups]
+    latches, is_all = _lock_children_of_latches(due, using)
     if any(states[each.parent_id] != SUCCEEDED for each in latches):
         # A requeue or a "run now" may have changed a latch before its child was locked here.
-        latches &= set(map(_Due._make, _still_shut([each.pk for each in latches], using=using)))
+        latches &= set(map(_DueLatch._make, _select_still_shut([each.pk for each in latches], using=using)))
     ordered = sorted(latches)
-    by_state = grouped((each.pk, states[each.parent_id]) for each in ordered)
+    by_state = group_by_key((each.pk, states[each.parent_id]) for each in ordered)
     finished = [id for id, state in states.items() if state == SUCCEEDED and is_all]
-    opened = _open(by_state.pop(SUCCEEDED, []), SUCCEEDED, finished, using=using)
-    opened += sum(_open(pks, state, [], using=using) for state, pks in by_state.items())
+    opened = _open_and_clear_flags(by_state.pop(SUCCEEDED, []), SUCCEEDED, finished, using=using)
+    opened += sum(_open_and_clear_flags(pks, state, [], using=using) for state, pks in by_state.items())
     if not latches:
-        return Unblocked(is_all=is_all)
+        return UnblockResult(is_all=is_all)
     failpoint("unblock: latches opened")
-    at, cancelled = clock.instant(using, now), 0
+    at, cancelled = clock.current_time(using, now), 0
     doomed = {
-        each.child_id: each.parent_id for each in ordered if not opens(each.if_failed, states[each.parent_id])
+        each.child_id: each.parent_id
+        for each in ordered
+        if not opens_latch(each.if_failed, states[each.parent_id])
     }
-    for parent, ids in grouped(doomed.items()).items():
-        cancelled += cancel(ids, parent, None if gone else JobState(states[parent]), at, using)
-    free({each.child_id for each in latches} - doomed.keys(), at, using)
+    for parent, ids in group_by_key(doomed.items()).items():
+        cancelled += cancel_children(ids, parent, None if gone else JobState(states[parent]), at, using)
+    free_children({each.child_id for each in latches} - doomed.keys(), at, using)
     failpoint("unblock: children freed")
-    return Unblocked(opened, cancelled, is_all)
+    return UnblockResult(opened, cancelled, is_all)
 
 
-class _Due(NamedTuple):
+class _DueLatch(NamedTuple):
     pk: int
     parent_id: UUID
     child_id: UUID
     if_failed: str
 
 
-def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_Due], bool]:
+def _lock_children_of_latches(due: list[dict[str, Any]], using: str) -> tuple[set[_DueLatch], bool]:
     """Lock the children of a batch of due latches; return those latches, and whether none was left out.
 
     Children that no longer wait are included: their latches must open, or they would hide the other latches.
     """
-    mine: set[_Due] = set()  # the latches whose children this transaction has locked
-    for start in range(0, LOOKS * SLICE, SLICE):
-        page = list(map(_Due._make, _page(due, start=start, size=SLICE, using=using)))
+    mine: set[_DueLatch] = set()  # the latches whose children this transaction has locked
+    for start in range(0, MAX_SKIPPED_BATCHES * BATCH_SIZE, BATCH_SIZE):
+        page = list(map(_DueLatch._make, _select_due_page(due, start=start, size=BATCH_SIZE, using=using)))
         children = {each.child_id for each in page}
         # A child that can't be locked is held by another transaction, or was pruned by a release without
         # latches. Skip only the children that still exist.
-        held = queries.states(children - queries.lock_free(children, using).keys(), using)
+        held = queries.states_by_id(children - queries.lock_skipping_locked(children, using).keys(), using)
         mine |= {each for each in page if each.child_id not in held}
-        if len(page) < SLICE or len(mine) >= SLICE:
+        if len(page) < BATCH_SIZE or len(mine) >= BATCH_SIZE:
             break
-    return mine, start == 0 and len(mine) == len(page) < SLICE
+    return mine, start == 0 and len(mine) == len(page) < BATCH_SIZE
 
 
-@compiled.once
-def _page(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> Statement:
+@compiled.cached_statement
+def _select_due_page(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> Statement:
     either = Q(pk__in=())
     for each in due:
         policies = Q() if each["if_failed"] is None else Q(if_failed__in=each["if_failed"])
         either |= Q(policies, parent_id__in=each["ids"], ended_as=None)
-    latches = Latch.objects.using(using).filter(either).only(*_Due._fields[1:]).readable()
-    return selecting(latches.values_list(*_Due._fields)[start : start + size])
+    latches = Latch.objects.using(using).filter(either).only(*_DueLatch._fields[1:]).readable()
+    return compile_select(latches.values_list(*_DueLatch._fields)[start : start + size])
 
 
-@compiled.once
-def _still_shut(pks: Collection[int], *, using: str) -> Statement:
-    return selecting(queries.shut(using).filter(pk__in=pks).values_list(*_Due._fields))
+@compiled.cached_statement
+def _select_still_shut(pks: Collection[int], *, using: str) -> Statement:
+    return compile_select(queries.shut_latches(using).filter(pk__in=pks).values_list(*_DueLatch._fields))
 
 
-@compiled.once
-def _open(pks: Collection[int], state: int, finished: Collection[UUID], *, using: str) -> Statement:
-    opening = updating(queries.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
-    return opening.along_with(_lowering(finished, None, using), using=using)
+@compiled.cached_statement
+def _open_and_clear_flags(
+    pks: Collection[int], state: int, finished: Collection[UUID], *, using: str
+) -> Statement:
+    opening = compile_update(queries.shut_latches(using).filter(pk__in=pks), ended_as=state, fresh=None)
+    return opening.combine_with(_lower_flags_statement(finished, None, using), using=using)
 
 
-def cancel(
+def cancel_children(
     child_ids: Collection[UUID], parent: UUID, end: JobState | None, at: Expression, using: str
 ) -> int:
     """Cancel locked children, and return how many. ``end``: the parent's state, or None if it is gone."""
     cause = f"{AFTER_CAUSE}{parent}, which " + ("is gone" if end is None else f"was {end.label}")
-    waiting = queries.jobs(child_ids, using).filter(queries.AFTER_OTHERS)
-    return waiting.update(**end_columns.ended(JobState.CANCELLED, cause, at, using))
+    waiting = queries.jobs_by_id(child_ids, using).filter(queries.WAITS_FOR_OTHER_JOBS)
+    return waiting.update(**end_columns.columns_for_end(JobState.CANCELLED, cause, at, using))
 
 
-def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
+def free_children(child_ids: Collection[UUID], at: Expression, using: str) -> None:
     """Make these locked children READY if they are waiting and have no shut latch."""
-    found = _children(child_ids, using=using)
+    found = _select_children(child_ids, using=using)
     ready = {
         pk: queue for pk, queue, state, lane, latch in found if (state, lane, latch) == (WAITING, None, None)
     }
     if ready:
         queues = set(ready.values())
-        queue = queues.pop() if len(queues) == 1 else notify.ANYWHERE
+        queue = queues.pop() if len(queues) == 1 else notify.ANY_QUEUE
         _make_ready(list(ready), at, *notify.payloads_for(queue, using=using), using=using)
 
 
-@compiled.once
-def _children(ids: Collection[UUID], *, using: str) -> Statement:
+@compiled.cached_statement
+def _select_children(ids: Collection[UUID], *, using: str) -> Statement:
     # Don't filter by state: with outdated statistics, PostgreSQL would scan the index of all waiting jobs.
-    has_shut = queries.any_of(queries.shut(using), "child_id")
-    return selecting(queries.jobs(ids, using).values_list("pk", "queue", "state", "lane", has_shut))
+    has_shut = queries.any_latch_id(queries.shut_latches(using), "child_id")
+    return compile_select(
+        queries.jobs_by_id(ids, using).values_list("pk", "queue", "state", "lane", has_shut)
+    )
 
 
-@compiled.once
+@compiled.cached_statement
 def _make_ready(
     ids: Collection[UUID], at: Expression, queue: str | None, details: str | None, *, using: str
 ) -> Statement:
     """Make locked jobs READY, due no earlier than now. If ``queue`` is given, also notify workers."""
-    due_at = Greatest("due_at", at if queue is None else notify.NotifyingInstant(queue, details, at))
-    return updating(queries.jobs(ids, using), state=READY, due_at=due_at)
+    due_at = Greatest("due_at", at if queue is None else notify.NotifyingTimestamp(queue, details, at))
+    return compile_update(queries.jobs_by_id(ids, using), state=READY, due_at=due_at)
 
 
-def grouped[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:
+def group_by_key[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:
     """Group (item, key) pairs into a list of items per key."""
     groups = defaultdict[Key, list[Item]](list)
     for item, key in pairs:

@@ -5,21 +5,21 @@ from datetime import datetime
 
 from django.db.models import Q
 
-from django_backwave.core.limit_routes import can_give
-from django_backwave.core.limits import LimitRule, Numbers, limit_of, tenant_of
+from django_backwave.core.limit_routes import can_format_tenant
+from django_backwave.core.limits import LimitNumbers, LimitRule, limit_of, tenant_of
 from django_backwave.logs import get_logger
 from django_backwave.models import Limit
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.limits.gates import under, unless_locked
+from django_backwave.store.limits.gates import names_limit_or_lane, write_unless_locked
 
 logger = get_logger("store")
 
-_DECLARED = ("each", *Numbers._fields, "jobs")
-_INHERITED = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", "spent", "spent_at")
+_DECLARED_COLUMNS = ("each", *LimitNumbers._fields, "jobs")
+_INHERITED_COLUMNS = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", "spent", "spent_at")
 
 
-def declare(
+def declare_limits(
     declared: Mapping[str, LimitRule], job_names: Set[str], *, using: str, now: datetime | None = None
 ) -> bool:
     """Write the limits of this code, and return False if a locked row prevented that.
@@ -31,54 +31,58 @@ def declare(
     rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False) | overridden)
     stored = {row.key: row for row in rows if "/" not in row.key}
     if job_names:
-        _warn_of_tenants(sorted(row.key for row in rows if tenant_of(row.key)), declared)
-    wanted = _as_declared(declared, job_names, stored)
-    changed = [row for row in wanted if row.key not in stored or _values(row) != _values(stored[row.key])]
+        _warn_of_impossible_tenants(sorted(row.key for row in rows if tenant_of(row.key)), declared)
+    wanted = _desired_rows(declared, job_names, stored)
+    changed = [
+        row
+        for row in wanted
+        if row.key not in stored or _declared_values(row) != _declared_values(stored[row.key])
+    ]
     if not changed:
         return True
-    with unless_locked(using):
+    with write_unless_locked(using):
         at = clock.read(using, now)
         for row in changed:
             row.spent_at = at
             former_names = declared[row.key].was if row.key in declared else ()
             if former_names and (row.key not in stored or stored[row.key].jobs == []):
-                _inherit(row.key, former_names, using)
-        upsert(Limit, changed, _DECLARED, using=using)
+                _inherit_from_former_name(row.key, former_names, using)
+        upsert(Limit, changed, _DECLARED_COLUMNS, using=using)
         for row in changed:
-            _warn_if_left(stored.get(row.key), row, declared)
+            _warn_if_jobs_left_limit(stored.get(row.key), row, declared)
         return True
     return False
 
 
-def _as_declared(
+def _desired_rows(
     declared: Mapping[str, LimitRule], own: Set[str], stored: Mapping[str, Limit]
 ) -> list[Limit]:
     """Return the rows as they should be. Job names that only other workers know stay in their rows."""
     rows = []
     for key in sorted({*declared, *stored}):
         old = stored.get(key) or Limit()
-        rule = declared.get(key) or LimitRule(old.each, Numbers(old.at_once, old.starts, old.per))
+        rule = declared.get(key) or LimitRule(old.each, LimitNumbers(old.at_once, old.starts, old.per))
         jobs = sorted({*(set(old.job_names) - own), *rule.jobs}) if own else old.jobs
         rows.append(Limit(key, each=rule.each, jobs=jobs, **rule.numbers._asdict()))
     return rows
 
 
-def _values(row: Limit) -> list[object]:
-    return [getattr(row, column) for column in _DECLARED]
+def _declared_values(row: Limit) -> list[object]:
+    return [getattr(row, column) for column in _DECLARED_COLUMNS]
 
 
-def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
+def _inherit_from_former_name(name: str, was: tuple[str, ...], using: str) -> None:
     """Copy overrides, closing times and pace from a renamed job's former limit to its new limit."""
     limits = Limit.objects.using(using).readable()
     former = [row for row in limits.filter(pk__in=was) if row.jobs != []]
     if former:
         old = max(former, key=lambda row: (row.jobs is not None, row.spent_at)).key
-        rows = limits.filter(under(old, "key")).order_by("pk").values("pk", *_INHERITED)
+        rows = limits.filter(names_limit_or_lane(old, "key")).order_by("pk").values("pk", *_INHERITED_COLUMNS)
         copies = [Limit(name + row.pop("pk").removeprefix(old), **row) for row in rows]
-        upsert(Limit, copies, _INHERITED, using=using)
+        upsert(Limit, copies, _INHERITED_COLUMNS, using=using)
 
 
-def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRule]) -> None:
+def _warn_if_jobs_left_limit(old: Limit | None, new: Limit, declared: Mapping[str, LimitRule]) -> None:
     """Warn if jobs have left a limit that an operator has overridden, and no new limit inherits that."""
     if old is None or (old.set_at_once is None and not old.set_starts):
         return
@@ -88,13 +92,13 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRul
         logger.warning(line, old.key, ",".join(left))
 
 
-def _warn_of_tenants(overridden: list[str], declared: Mapping[str, LimitRule]) -> None:
+def _warn_of_impossible_tenants(overridden: list[str], declared: Mapping[str, LimitRule]) -> None:
     """Warn of an operator's overrides for tenants that the code's ``each`` can't produce."""
     left = [
         key
         for key in overridden
         if (rule := declared.get(limit_of(key)))
-        if not any(can_give(each, tenant_of(key)) for each in rule.formats)
+        if not any(can_format_tenant(each, tenant_of(key)) for each in rule.formats)
     ]
     if left:
         line = (

@@ -8,55 +8,55 @@ from uuid import UUID
 
 from django.db.models import Case, QuerySet, Value, When
 
-from django_backwave.core.limit_routes import Routes
+from django_backwave.core.limit_routes import LimitRoutes
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
-from django_backwave.models.readable import require
+from django_backwave.models.readable import require_readable
 from django_backwave.store import fence
 from django_backwave.store.common.claim_types import ClaimRequest
-from django_backwave.store.common.pending_jobs import in_lane, priorities, ready_jobs, waiting_jobs
+from django_backwave.store.common.pending_jobs import jobs_in_lane, ready_jobs, ready_priorities, waiting_jobs
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import NOBODY, skip_locked, writing
-from django_backwave.store.engines import engine
+from django_backwave.store.database.locking import UNUSED_ID, skip_locked, write_transaction
+from django_backwave.store.engines import get_engine
 
 #: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
-HEAD = 500
+HEAD_SIZE = 500
 
 #: One ``sort_due_into_lanes()`` handles at most this many priorities, and this many batches of each.
-PRIORITIES = 10
-SLICES = 10
+MAX_PRIORITIES = 10
+MAX_BATCHES = 10
 
 #: The rows that one statement of ``iter_queue_lanes()`` reads: at first, and once it has found many lanes.
-PAGE = 200
-LARGE_PAGE = 5000
+PAGE_SIZE = 200
+LARGE_PAGE_SIZE = 5000
 
 
-def listing(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, list[str]]]:
+def iter_queue_lanes(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, list[str]]]:
     """Yield queues with their lanes, one statement at a time. None asks for all queues."""
-    for queue in queues_with_waiting(using) if queues is None else queues:
-        lanes, more, size = list[str](), True, PAGE
+    for queue in queues_with_waiting_jobs(using) if queues is None else queues:
+        lanes, more, size = list[str](), True, PAGE_SIZE
         while more:
-            lanes, more = quarantining_unreadable(engine(using).list_lanes)(
+            lanes, more = quarantining_unreadable(get_engine(using).list_lanes)(
                 queue, lanes[-1] if lanes else None, size, using=using
             )
-            size = LARGE_PAGE if len(lanes) * 10 > size else PAGE
+            size = LARGE_PAGE_SIZE if len(lanes) * 10 > size else PAGE_SIZE
             yield queue, lanes
 
 
-def queues_with_waiting(using: str) -> Iterator[str]:
+def queues_with_waiting_jobs(using: str) -> Iterator[str]:
     """Yield the queues that have waiting jobs, with one index lookup per queue."""
     queue = None
-    while (queue := _queue_below(queue, using=using)) is not None:
+    while (queue := _previous_queue(queue, using=using)) is not None:
         yield queue
 
 
 @quarantining_unreadable
-def _queue_below(queue: str | None, *, using: str) -> str | None:
+def _previous_queue(queue: str | None, *, using: str) -> str | None:
     names = waiting_jobs(using).order_by("-queue").values_list("queue", flat=True)
     found = (names if queue is None else names.filter(queue__lt=queue)).first()
-    require(isinstance(found, str | None))
+    require_readable(isinstance(found, str | None))
     return found
 
 
@@ -68,7 +68,7 @@ def move_to_lanes(
     A job that is locked, or whose cancel was requested, stays with the worker, which must hand it back.
     """
     groups, count = defaultdict[tuple[str, int], list[UUID]](list), 0
-    with writing(using):
+    with write_transaction(using):
         rows = Job.objects.using(using).filter(
             pk__in=[job.job_id for job, _ in jobs], cancel_requested_at=None
         )
@@ -77,18 +77,18 @@ def move_to_lanes(
             if job.job_id in free:
                 groups[lane, job.attempt].append(job.job_id)
         for (lane, attempt), ids in groups.items():
-            held = fence.held(ids, attempt, worker, using=using, now=now)
+            held = fence.held_leases(ids, attempt, worker, using=using, now=now)
             count += held.update(
                 state=WAITING, lane=lane, worker="", lease_expires_at=None, unstarted=Job.one_more_unstarted()
             )
     return count == len(jobs)
 
 
-def is_for_others(request: ClaimRequest, lane: str, *, using: str) -> bool:
+def is_for_other_workers(request: ClaimRequest, lane: str, *, using: str) -> bool:
     """Whether this worker can't run any job at a lane's head. Evicting them would hinder other workers."""
     if not request.unable:
         return False
-    names = set(in_lane(request.queue, lane, using).values_list("name", flat=True)[:HEAD])
+    names = set(jobs_in_lane(request.queue, lane, using).values_list("name", flat=True)[:HEAD_SIZE])
     return bool(names) and names <= request.unable
 
 
@@ -97,18 +97,18 @@ def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
 
     The ordinary claim skips such jobs at a bounded cost, and returns them to the lane after the pause.
     """
-    jobs = in_lane(request.queue, lane, using)
-    ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD] if name in request.skip_names]
+    jobs = jobs_in_lane(request.queue, lane, using)
+    ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD_SIZE] if name in request.skip_names]
     if not ids:
         return False
-    with writing(using):
+    with write_transaction(using):
         ids = list(skip_locked(jobs.filter(pk__in=ids).order_by(), using=using).values_list("pk", flat=True))
         return bool(Job.objects.using(using).filter(pk__in=ids).update(state=READY))
 
 
 @quarantining_unreadable
-def sort_due(
-    queue: str, routes: Routes, *, skip_names: Collection[str], using: str, now: datetime | None = None
+def sort_due_into_lanes(
+    queue: str, routes: LimitRoutes, *, skip_names: Collection[str], using: str, now: datetime | None = None
 ) -> set[str]:
     """Move the limited jobs at the front of a queue to their lanes, and return those lanes.
 
@@ -116,32 +116,34 @@ def sort_due(
     """
     due = ready_jobs(using).filter(queue=queue, due_at__lte=clock.read(using, now)).order_by("due_at", "pk")
     lanes = set[str]()
-    for priority in islice(priorities(queue, using), PRIORITIES):
-        for _ in range(SLICES):
-            moved = sort(due.filter(priority=priority), routes, skip_names=skip_names, using=using)
+    for priority in islice(ready_priorities(queue, using), MAX_PRIORITIES):
+        for _ in range(MAX_BATCHES):
+            moved = sort_into_lanes(due.filter(priority=priority), routes, skip_names=skip_names, using=using)
             lanes.update(moved)
-            if len(moved) * 2 < HEAD:
+            if len(moved) * 2 < HEAD_SIZE:
                 break
     return lanes
 
 
-def sort(jobs: QuerySet[Job], routes: Routes, *, skip_names: Collection[str] = (), using: str) -> list[str]:
+def sort_into_lanes(
+    jobs: QuerySet[Job], routes: LimitRoutes, *, skip_names: Collection[str] = (), using: str
+) -> list[str]:
     """Move the limited jobs among the first ``HEAD_SIZE`` to their lanes; return each moved job's lane.
 
     The jobs are not claimed, so the move costs them no attempt.
     """
-    first = jobs.values_list("pk", "name", "lane")[:HEAD]
+    first = jobs.values_list("pk", "name", "lane")[:HEAD_SIZE]
     ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in skip_names]
     if not ids:
         return []
     groups = defaultdict[str, list[UUID]](list)
-    with writing(using):
-        rows = skip_locked(jobs.filter(pk__in=[*ids, NOBODY]).order_by(), using=using)
+    with write_transaction(using):
+        rows = skip_locked(jobs.filter(pk__in=[*ids, UNUSED_ID]).order_by(), using=using)
         for pk, state, lane, name, payload in rows.values_list(
             "pk", "state", "lane", "name", Job.as_stored("payload")
         ):
             own = routes.own_lane(name, payload, lane)
-            require(isinstance(own, str))
+            require_readable(isinstance(own, str))
             if own and (state, lane) != (WAITING, own):
                 groups[own].append(pk)
         if groups:

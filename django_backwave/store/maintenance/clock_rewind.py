@@ -22,28 +22,28 @@ from django.db import connections
 from django.db.models import F, Q, QuerySet
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.bounds import STEP_BACK
+from django_backwave.core.bounds import CLOCK_TOLERANCE_SECONDS
 from django_backwave.core.bridge import FLUSH
 from django_backwave.core.states import PENDING, AttemptOutcome
 from django_backwave.models import Action, Attempt, Consumer, Job, Lease, Limit, Worker
-from django_backwave.models.fields import InstantField, by_instant
-from django_backwave.models.readable import require
+from django_backwave.models.fields import InstantField, timestamp_order
+from django_backwave.models.readable import require_readable
 from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import NOBODY, by_index, skip_locked, writing
-from django_backwave.store.reads.lookups import SILENCE
+from django_backwave.store.database.locking import UNUSED_ID, force_index, skip_locked, write_transaction
+from django_backwave.store.reads.lookups import MAX_SILENCE_SECONDS
 
 #: The number of jobs that one statement checks.
-SLICE = 5000
+SCAN_BATCH_SIZE = 5000
 
 #: The number of rows that one transaction corrects.
-BATCH = 250
+WRITE_BATCH_SIZE = 250
 
 
-def horizon(using: str, now: datetime | None) -> datetime:
+def latest_plausible_time(using: str, now: datetime | None) -> datetime:
     """Return the latest time at which a row can have been written, allowing for small clock adjustments."""
-    return clock.after(clock.read(using, now), STEP_BACK)
+    return clock.add_seconds(clock.read(using, now), CLOCK_TOLERANCE_SECONDS)
 
 
 class Rewinder:
@@ -52,7 +52,7 @@ class Rewinder:
     def __init__(self, lease: float) -> None:
         """``lease``: the length of this worker's leases, in seconds."""
         self._lease = lease
-        self._ranges: list[_Range] = []  # a stack: the last range is scanned next
+        self._ranges: list[_IndexRange] = []  # a stack: the last range is scanned next
 
     @property
     def is_under_way(self) -> bool:
@@ -62,18 +62,18 @@ class Rewinder:
     @quarantining_unreadable
     def step(self, *, using: str, now: datetime | None = None) -> int:
         """Correct the next batch, and return how many rows changed. Locked rows wait for the next pass."""
-        limit, count = horizon(using, now), 0
+        limit, count = latest_plausible_time(using, now), 0
         if not self._ranges:
-            count += _limits(limit, using, now) + _leases(self._lease, limit, using, now)
-            self._ranges = _indexes(using)
+            count += _rewind_limits(limit, using, now) + _rewind_leases(self._lease, limit, using, now)
+            self._ranges = _initial_ranges(using)
         while self._ranges:
-            suspects, remaining = self._ranges[-1].look(limit, using)
+            suspects, remaining = self._ranges[-1].scan_batch(limit, using)
             self._ranges[-1:] = remaining
-            count += sum(_jobs(ids, using, now) for ids in batched(suspects, BATCH))
+            count += sum(_rewind_due_times(ids, using, now) for ids in batched(suspects, WRITE_BATCH_SIZE))
             if remaining:
                 break
         if count:
-            notify.wake({notify.ANYWHERE}, using=using)
+            notify.wake_workers({notify.ANY_QUEUE}, using=using)
         return count
 
 
@@ -81,16 +81,18 @@ class Rewinder:
 # row that was written meanwhile would seem to lie in the future.
 
 
-def _limits(limit: datetime, using: str, now: datetime | None) -> int:
+def _rewind_limits(limit: datetime, using: str, now: datetime | None) -> int:
     """Move back the pace timestamps and closing times of limits."""
     limits = Limit.objects.using(using).only("spent_at", "closed_until").readable()
     count = 0
-    for keys in batched(limits.filter(spent_at__gt=limit).values_list("pk", flat=True)[:SLICE], BATCH):
-        with writing(using):
+    for keys in batched(
+        limits.filter(spent_at__gt=limit).values_list("pk", flat=True)[:SCAN_BATCH_SIZE], WRITE_BATCH_SIZE
+    ):
+        with write_transaction(using):
             rows = list(skip_locked(limits.filter(pk__in=keys), using=using))
             at = clock.read(using, now)
             for row in rows:
-                if (ahead := to_utc(row.spent_at) - at).total_seconds() > STEP_BACK:
+                if (ahead := to_utc(row.spent_at) - at).total_seconds() > CLOCK_TOLERANCE_SECONDS:
                     until = row.closed_until and to_utc(row.closed_until) - ahead
                     count += (
                         Limit.objects.using(using).filter(pk=row.pk).update(spent_at=at, closed_until=until)
@@ -98,37 +100,41 @@ def _limits(limit: datetime, using: str, now: datetime | None) -> int:
     return count
 
 
-def _leases(own: float, limit: datetime, using: str, now: datetime | None) -> int:
+def _rewind_leases(own: float, limit: datetime, using: str, now: datetime | None) -> int:
     """Move back the leases that end too late, and then ``seen_at`` of workers and consumers."""
     workers = Worker.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
     seen = {row.pk: to_utc(row.seen_at) for row in workers}
     leases = Lease.objects.using(using).only("worker", "lease_seconds", "lease_expires_at").readable()
     found = leases.filter(lease_expires_at__gt=limit).order_by(
-        by_instant("lease_expires_at", descending=True)
+        timestamp_order("lease_expires_at", descending=True)
     )
-    left = partial(_longest_left, seen=seen, own=own)
-    late = {row.pk: row.worker for row in found[:SLICE] if _ends_later(row, left(row), limit)}
+    left = partial(_max_lease_seconds_left, seen=seen, own=own)
+    late = {
+        row.pk: row.worker for row in found[:SCAN_BATCH_SIZE] if _lease_ends_too_late(row, left(row), limit)
+    }
     count = 0
-    for ids in batched(list(late), BATCH):
-        with writing(using):
-            rows = list(skip_locked(leases.filter(pk__in=[*ids, NOBODY]), using=using))
+    for ids in batched(list(late), WRITE_BATCH_SIZE):
+        with write_transaction(using):
+            rows = list(skip_locked(leases.filter(pk__in=[*ids, UNUSED_ID]), using=using))
             at = clock.read(using, now)
             for row in rows:
                 del late[row.pk]
-                if (seconds := left(row)) is not None and _ends_later(row, seconds, at):
+                if (seconds := left(row)) is not None and _lease_ends_too_late(row, seconds, at):
                     lease = Lease.objects.using(using).filter(pk=row.pk)
-                    count += lease.update(lease_expires_at=clock.after(at, seconds))
+                    count += lease.update(lease_expires_at=clock.add_seconds(at, seconds))
     consumers = Consumer.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
     # A worker's row is not corrected while one of its leases is locked, because the next pass needs the row.
     for model, names in ((Worker, seen.keys() - late.values()), (Consumer, [row.pk for row in consumers])):
         for name in names:
             at = clock.read(using, now)
-            ahead = model._base_manager.using(using).filter(pk=name, seen_at__gt=clock.after(at, STEP_BACK))
+            ahead = model._base_manager.using(using).filter(
+                pk=name, seen_at__gt=clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS)
+            )
             count += ahead.update(seen_at=at)
     return count
 
 
-def _longest_left(row: Any, *, seen: dict[str, datetime], own: float) -> float | None:
+def _max_lease_seconds_left(row: Any, *, seen: dict[str, datetime], own: float) -> float | None:
     """Return the most seconds that can be left of a lease; None if that is unknown.
 
     The length of a worker's lease is not stored, but no more can be left than when the worker was last seen.
@@ -141,18 +147,18 @@ def _longest_left(row: Any, *, seen: dict[str, datetime], own: float) -> float |
         or (left := (to_utc(row.lease_expires_at) - seen[row.worker]).total_seconds()) < 0
     ):
         return None
-    return max(left, own, SILENCE)
+    return max(left, own, MAX_SILENCE_SECONDS)
 
 
-def _ends_later(row: Any, seconds: float | None, at: datetime) -> bool:
-    return seconds is not None and to_utc(row.lease_expires_at) > clock.after(at, seconds)
+def _lease_ends_too_late(row: Any, seconds: float | None, at: datetime) -> bool:
+    return seconds is not None and to_utc(row.lease_expires_at) > clock.add_seconds(at, seconds)
 
 
-def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
+def _rewind_due_times(ids: Collection[UUID], using: str, now: datetime | None) -> int:
     """Move back the due times that were computed from an enqueue or from the end of an attempt."""
     jobs, history = Job.objects.using(using), Attempt.objects.using(using)
-    with writing(using):
-        pending = jobs.filter(pk__in=[*ids, NOBODY], state__in=PENDING)
+    with write_transaction(using):
+        pending = jobs.filter(pk__in=[*ids, UNUSED_ID], state__in=PENDING)
         read = pending.only("name", "enqueued_at", "due_at", "unroutable_since").readable()
         rows = list(skip_locked(read, using=using))
         chosen = Action.objects.using(using).filter(job_id__in=ids, verb="reschedule")
@@ -160,7 +166,7 @@ def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
         attempts = history.filter(job_id__in=ids).only("job_id", "outcome", "started_at", "finished_at")
         last = {each.job_id: each for each in attempts.readable().order_by("number")}
         at = clock.read(using, now)
-        limit, due_now, count = clock.after(at, STEP_BACK), [], 0
+        limit, due_now, count = clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS), [], 0
         for row in rows:
             due_at, attempt = to_utc(row.due_at), last.get(row.pk)
             if row.pk in rescheduled or due_at <= limit:
@@ -168,7 +174,11 @@ def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
             # A flush job's delay is not the user's choice, and an early flush does no harm.
             if due_at == to_utc(row.enqueued_at) or row.name == FLUSH:
                 due_now.append(row.pk)
-            elif attempt and limit < to_utc(attempt.finished_at) <= due_at and not _is_replaced(row, attempt):
+            elif (
+                attempt
+                and limit < to_utc(attempt.finished_at) <= due_at
+                and not _may_be_replaced(row, attempt)
+            ):
                 ahead = to_utc(attempt.finished_at) - at
                 since = row.unroutable_since and min(to_utc(row.unroutable_since), at)
                 count += jobs.filter(pk=row.pk).update(due_at=due_at - ahead, unroutable_since=since)
@@ -177,7 +187,7 @@ def _jobs(ids: Collection[UUID], using: str, now: datetime | None) -> int:
         return count + jobs.filter(pk__in=due_now).update(due_at=at)
 
 
-def _is_replaced(job: Job, last: Attempt) -> bool:
+def _may_be_replaced(job: Job, last: Attempt) -> bool:
     """Whether the job has never started, so that a replacement may have given it a new ``run_after``."""
     has_started = last.started_at is not None or last.outcome == AttemptOutcome.ABANDONED
     return not has_started and job.unroutable_since is None
@@ -195,7 +205,7 @@ _SUSPECTS = """
 """
 
 
-class _Range(NamedTuple):
+class _IndexRange(NamedTuple):
     """The jobs in a range of an index. ``order``: the columns of the index that differ within the range."""
 
     index_name: str
@@ -204,21 +214,21 @@ class _Range(NamedTuple):
     equal: Q = Q()
     beyond: Q = Q()
 
-    def look(self, limit: datetime, using: str) -> tuple[list[UUID], list[Self]]:
+    def scan_batch(self, limit: datetime, using: str) -> tuple[list[UUID], list[Self]]:
         """Return the jobs of one batch that were written in the future, and the ranges that remain."""
         connection, columns = connections[using], [each.lstrip("-") for each in self.order]
-        order = (by_instant(each) if each == "due_at" else each for each in self.order)
+        order = (timestamp_order(each) if each == "due_at" else each for each in self.order)
         jobs = self.whole.filter(self.equal, self.beyond).order_by(*order)
-        first = jobs.values_list("id", "due_at", "enqueued_at")[:SLICE]
+        first = jobs.values_list("id", "due_at", "enqueued_at")[:SCAN_BATCH_SIZE]
         sql, params = first.query.get_compiler(using).as_sql()
         sql = _SUSPECTS.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
-        with by_index(self.index_name, using), connection.cursor() as cursor:
+        with force_index(self.index_name, using), connection.cursor() as cursor:
             cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(limit, connection)] * 3])
             suspects = [UUID(str(pk)) for (pk,) in cursor.fetchall()]
-            ends = list(jobs.values_list(*columns)[SLICE - 1 : SLICE])
-        return suspects, list(self._behind(ends[0], using)) if ends else []
+            ends = list(jobs.values_list(*columns)[SCAN_BATCH_SIZE - 1 : SCAN_BATCH_SIZE])
+        return suspects, list(self._ranges_after(ends[0], using)) if ends else []
 
-    def _behind(self, end: tuple[Any, ...], using: str) -> Iterator[Self]:
+    def _ranges_after(self, end: tuple[Any, ...], using: str) -> Iterator[Self]:
         """Yield the ranges after a job, the nearest last. One query with OR would read from the start."""
         equal = self.equal
         for place, (by, value) in enumerate(zip(self.order, end, strict=True)):
@@ -229,17 +239,17 @@ class _Range(NamedTuple):
                 if not connections[using].features.nulls_order_largest:
                     yield rest(beyond=Q(lane__isnull=False))
                 return
-            require(value is not None)
+            require_readable(value is not None)
             yield rest(beyond=Q((f"{column}__lt" if by.startswith("-") else f"{column}__gt", value)))
             equal &= Q((column, value))
 
 
-def _indexes(using: str) -> list[_Range]:
+def _initial_ranges(using: str) -> list[_IndexRange]:
     """Return the ranges of the jobs in lanes and of the ready jobs. A child is corrected once it is ready."""
     waiting = waiting_jobs(using)
     if connections[using].vendor == "sqlite":  # where that index has no children
         waiting = waiting.filter(lane__isnull=False)
     return [
-        _Range("backwave_waiting", waiting, ("queue", "lane", "-priority", "due_at", "id")),
-        _Range("backwave_claim", ready_jobs(using), ("queue", "priority", "due_at", "id")),
+        _IndexRange("backwave_waiting", waiting, ("queue", "lane", "-priority", "due_at", "id")),
+        _IndexRange("backwave_claim", ready_jobs(using), ("queue", "priority", "due_at", "id")),
     ]

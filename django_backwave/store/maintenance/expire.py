@@ -17,28 +17,28 @@ from django_backwave.core.outcome import (
     STEPS_SHUTDOWN_CAUSE,
     Abandoned,
     Decision,
-    Numbers,
     Released,
+    RetryState,
+    apply_cancel_request,
     decide,
-    under_cancel,
 )
 from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
-from django_backwave.core.tally import Kind, error_in, minute_of
+from django_backwave.core.tally import TallyKey, error_class_of, minute_of
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.models.readable import is_sound, require
+from django_backwave.models.readable import has_valid_types, require_readable
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.end_columns import ExpiredJob, cancel_expired
 from django_backwave.store.common.quarantine import quarantining_unreadable
-from django_backwave.store.common.reactions import react
+from django_backwave.store.common.reactions import enqueue_reactions
 from django_backwave.store.common.settlements import trim_attempts
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import is_postgres, skip_locked, writing
+from django_backwave.store.database.locking import is_postgres, skip_locked, write_transaction
 
 #: The most leases that one sweep ends.
-SLICE = 100
+BATCH_SIZE = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,10 +58,10 @@ class ExpiredLease:
     is_released: bool = field(default=False, compare=False)
     is_cut_off: bool = field(default=False, compare=False)
     is_handed_back: bool = field(default=False, compare=False)
-    counted_as: Kind | None = field(default=None, compare=False)
+    counted_as: TallyKey | None = field(default=None, compare=False)
 
 
-def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
+def lapsed_lease_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the query for the leases that ``expire`` would end."""
     # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
     return [Lease.objects.using(using).expired(at).order_by("lease_expires_at")]
@@ -69,11 +69,11 @@ def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
 
 def lapsed_attempts(*, using: str) -> list[AttemptKey]:
     """Return the attempts that ``expire`` would handle next, including those whose rows are locked."""
-    [found] = lapsed(clock.statement(using), using)
-    return [AttemptKey(*row) for row in found.values_list("pk", "attempt")[:SLICE]]
+    [found] = lapsed_lease_queries(clock.statement_time(using), using)
+    return [AttemptKey(*row) for row in found.values_list("pk", "attempt")[:BATCH_SIZE]]
 
 
-def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
+def expired_job_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the queries for the jobs that ``expire_waiting`` would cancel."""
     # PostgreSQL may read all lanes for a query on WAITING alone. Other databases need one query per state,
     # because their index is ordered within each state.
@@ -85,7 +85,7 @@ def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
 
 @quarantining_unreadable
 def expire(
-    *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
+    *, jitter: Callable[[], float], limit: int = BATCH_SIZE, using: str, now: datetime | None = None
 ) -> list[ExpiredLease]:
     """End up to ``limit`` leases that have run out, and return them.
 
@@ -95,21 +95,21 @@ def expire(
     [0, 1).
     """
     # Usually no lease has lapsed, so check before opening a transaction, which takes SQLite's write lock.
-    [found] = lapsed(clock.statement(using, now), using)
+    [found] = lapsed_lease_queries(clock.statement_time(using, now), using)
     if not found.values_list("pk", flat=True)[:1]:
         return []
-    with writing(using):
+    with write_transaction(using):
         at = clock.read(using, now)
         over = Lease.objects.using(using).expired(at).order_by("lease_expires_at")[:limit]
-        return _dispose(over, _End.LAPSED, at=at, jitter=jitter, using=using)
+        return _end_leases(over, _EndReason.LAPSED, at=at, jitter=jitter, using=using)
 
 
-def expire_dead(
+def expire_dead_worker(
     worker: str,
     *,
     ordered: bool,
     jitter: Callable[[], float],
-    limit: int = SLICE,
+    limit: int = BATCH_SIZE,
     using: str,
     now: datetime | None = None,
 ) -> list[ExpiredLease]:
@@ -122,77 +122,77 @@ def expire_dead(
     Locked rows are skipped, and a statement that the worker had sent may commit after its death. So the
     caller must repeat this call for a while.
     """
-    end = _End.STOPPED if ordered else _End.DIED
-    return _expire_dead(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
+    end = _EndReason.STOPPED if ordered else _EndReason.DIED
+    return _expire_worker_leases(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
 
 
 @quarantining_unreadable
-def _expire_dead(
-    end: _End, *, dead: str, jitter: Callable[[], float], limit: int, using: str, now: datetime | None
+def _expire_worker_leases(
+    end: _EndReason, *, dead: str, jitter: Callable[[], float], limit: int, using: str, now: datetime | None
 ) -> list[ExpiredLease]:
-    with writing(using):
+    with write_transaction(using):
         held = Lease.objects.using(using).held_by(dead).order_by("lease_expires_at")[:limit]
-        return _dispose(held, end, at=clock.read(using, now), jitter=jitter, using=using)
+        return _end_leases(held, end, at=clock.read(using, now), jitter=jitter, using=using)
 
 
 #: A sweep reads only these columns, so invalid values in others can't stop it.
-_READ = (
+_LEASE_COLUMNS = (
     *("name", "queue", "worker", "attempt", "unstarted", "failures", "max_attempts"),
     *("backoff_base", "backoff_cap", "backoff_jitter", "started_at"),
 )
 
 
-class _End(Enum):
+class _EndReason(Enum):
     LAPSED = "the lease is over"
     DIED = "its process died"
     STOPPED = "its process ended cleanly"
 
 
-def _dispose(
-    rows: LeaseQuerySet, end: _End, *, at: datetime, jitter: Callable[[], float], using: str
+def _end_leases(
+    rows: LeaseQuerySet, end: _EndReason, *, at: datetime, jitter: Callable[[], float], using: str
 ) -> list[ExpiredLease]:
-    read = rows.only(*_READ).annotate(
+    read = rows.only(*_LEASE_COLUMNS).annotate(
         cancelled=Q(cancel_requested_at__isnull=False),
         shut_down=Q(cause=SHUTDOWN_CAUSE),
         shut_down_in_steps=Q(cause=STEPS_SHUTDOWN_CAUSE),
     )
     leases: list[Any] = list(skip_locked(read, using=using))
-    require(all(map(is_sound, leases)))
+    require_readable(all(map(has_valid_types, leases)))
     before = _abandoned_before([lease.pk for lease in leases], using)
     expired = []
     history = []
     queues_to_wake = set()
     for lease in leases:
-        outcome = _outcome(lease, end, abandoned_before=lease.pk in before)
-        decision = _decide(lease, outcome, jitter=jitter())
-        if _write(lease, decision, end, at=at, using=using):
-            expired.append(_expired(lease, decision, end, at))
+        outcome = _unreported_outcome(lease, end, abandoned_before=lease.pk in before)
+        decision = _decide_for_lease(lease, outcome, jitter=jitter())
+        if _write_decision(lease, decision, end, at=at, using=using):
+            expired.append(_build_expired_lease(lease, decision, end, at))
             # Record the attempt even without ``started_at``: the handler may have started since a heartbeat.
-            history.append(_attempt(lease, decision, at))
+            history.append(_build_attempt_row(lease, decision, at))
             if decision.hands_back:
                 queues_to_wake.add(lease.queue)
     failpoint("expire: rows written")
     # A conflict means that somebody inserted an attempt row by hand, which must not stop every sweep.
     Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
     failpoint("expire: history written")
-    react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
+    enqueue_reactions([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
     trim_attempts([row.key for row in expired], using=using)
-    notify.wake(queues_to_wake, using=using)
+    notify.wake_workers(queues_to_wake, using=using)
     return expired
 
 
 @quarantining_unreadable
-def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
+def expire_waiting(*, limit: int = BATCH_SIZE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
     """Cancel up to ``limit`` jobs that have not started in time, READY or WAITING, and return them.
 
     Claims cancel the expired jobs that they find. This function covers the jobs that no claim reaches.
     """
     expired: list[ExpiredJob] = []
-    for rows in not_started_in_time(clock.statement(using, now), using):
+    for rows in expired_job_queries(clock.statement_time(using, now), using):
         ids = list(rows.values_list("pk", flat=True)[: limit - len(expired)])
         if not ids:  # the usual case, which needs no transaction
             continue
-        with writing(using):
+        with write_transaction(using):
             # Lock by primary key only, because MySQL would lock every row of the index range that it scans.
             free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
             still = [job_id for job_id, state in free.values_list("pk", "state") if state in (READY, WAITING)]
@@ -205,12 +205,12 @@ def _abandoned_before(job_ids: list[UUID], using: str) -> set[UUID]:
     return set(attempts.values_list("job_id", flat=True))
 
 
-def _outcome(lease: Any, end: _End, *, abandoned_before: bool) -> Abandoned | Released:
+def _unreported_outcome(lease: Any, end: _EndReason, *, abandoned_before: bool) -> Abandoned | Released:
     """Return the outcome for an attempt that its worker never reported."""
     if lease.cancelled:
-        return Released() if end is _End.STOPPED else Abandoned(abandoned_before)
+        return Released() if end is _EndReason.STOPPED else Abandoned(abandoned_before)
     # Projects rely on max_attempts=1 to keep a handler from starting again after its lease has lapsed.
-    if end is _End.STOPPED or (lease.shut_down and lease.max_attempts > 1):
+    if end is _EndReason.STOPPED or (lease.shut_down and lease.max_attempts > 1):
         return Released(cause=CUT_OFF_MESSAGE, message=CUT_OFF_MESSAGE)
     # To workers of every release, an abandoned attempt means that a step may have run without a record.
     if lease.shut_down or lease.shut_down_in_steps:
@@ -218,25 +218,28 @@ def _outcome(lease: Any, end: _End, *, abandoned_before: bool) -> Abandoned | Re
     return Abandoned(abandoned_before)
 
 
-def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Decision:
-    numbers = Numbers(failures=lease.failures, max_attempts=lease.max_attempts, backoff=lease.backoff)
+def _decide_for_lease(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Decision:
+    numbers = RetryState(failures=lease.failures, max_attempts=lease.max_attempts, backoff=lease.backoff)
     decision = decide(outcome, numbers, jitter=jitter, unroutable_grace=0.0)
     if not lease.cancelled:
         return decision
     # The job becomes CANCELLED, but the attempt keeps its outcome. If the old worker still sends a report, it
     # would mistake a cancelled attempt in the history for its own write.
-    return under_cancel(decision)
+    return apply_cancel_request(decision)
 
 
-def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: str) -> int:
-    values = end_columns.decided(decision, at, using) | {"unroutable_since": None, "first_due_at": None}
+def _write_decision(lease: Lease, decision: Decision, end: _EndReason, *, at: datetime, using: str) -> int:
+    values = end_columns.columns_for_decision(decision, at, using) | {
+        "unroutable_since": None,
+        "first_due_at": None,
+    }
     leases = Lease.objects.using(using).filter(pk=lease.pk)
-    if end is _End.LAPSED:
+    if end is _EndReason.LAPSED:
         return int(leases.held_by(lease.worker, lease.attempt).expired(at).update(**values))
     return int(leases.held_by(lease.worker, lease.attempt).update(**values))
 
 
-def _attempt(lease: Lease, decision: Decision, at: datetime) -> Attempt:
+def _build_attempt_row(lease: Lease, decision: Decision, at: datetime) -> Attempt:
     return Attempt(
         job_id=lease.pk,
         number=lease.attempt,
@@ -249,8 +252,8 @@ def _attempt(lease: Lease, decision: Decision, at: datetime) -> Attempt:
     )
 
 
-def _expired(lease: Lease, decision: Decision, end: _End, at: datetime) -> ExpiredLease:
-    kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
+def _build_expired_lease(lease: Lease, decision: Decision, end: _EndReason, at: datetime) -> ExpiredLease:
+    kind = TallyKey(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_class_of(decision))
     return ExpiredLease(
         key=AttemptKey(lease.pk, lease.attempt),
         start_number=lease.start_number,
@@ -260,6 +263,6 @@ def _expired(lease: Lease, decision: Decision, end: _End, at: datetime) -> Expir
         state=decision.state,
         is_released=decision.outcome is AttemptOutcome.RELEASED,
         is_cut_off=decision.cause == CUT_OFF_MESSAGE,
-        is_handed_back=end is _End.STOPPED,
+        is_handed_back=end is _EndReason.STOPPED,
         counted_as=kind,
     )

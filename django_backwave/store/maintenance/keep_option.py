@@ -15,31 +15,31 @@ from django.db.models.lookups import Contains
 
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.jsontext import encode_json
-from django_backwave.core.operation import DEADLINE, DELIVERED, SUCCEEDED_AND_PRUNED
+from django_backwave.core.operation import DEFAULT_DEADLINE_SECONDS, DELIVERED, SUCCEEDED_AND_PRUNED
 from django_backwave.core.states import SUCCEEDED, JobState
 from django_backwave.models import Job, Key, Operation
-from django_backwave.models.fields import as_text
+from django_backwave.models.fields import select_raw_text
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.maintenance import retention
 
 #: Every job is kept at least this long, so that a caller that waits or polls for its result can read it.
-AT_LEAST = 60.0
+MIN_KEEP_SECONDS = 60.0
 
 #: Each scan covers all jobs that became prunable within this time, which spans more than two prunes.
-RECENT = 900.0
+RECENT_SECONDS = 900.0
 
 #: The minimum seconds between two scans. With a backlog of other rows, a worker prunes every second.
-PAUSE = 60.0
+MIN_SCAN_INTERVAL = 60.0
 
 #: How long a key outlasts its job if ``KEEP_DONE`` is None: as long as an outbox keeps trying to deliver.
-KEYS_FOR = 7 * 24 * 3600.0
+KEY_RETENTION_SECONDS = 7 * 24 * 3600.0
 
-type Past = dict[JobState, datetime]
+type Cursors = dict[JobState, datetime]
 
 
-class Search:
+class KeepOptionPruner:
     """One worker's scan for prunable jobs. No index has the names, so it reads by the jobs' finish times.
 
     Each scan reads all recently succeeded jobs, and continues through a part of the older ones. The older
@@ -47,7 +47,7 @@ class Search:
     """
 
     def __init__(self) -> None:
-        self._recent, self._older = defaultdict[float, Past](dict), defaultdict[float, Past](dict)
+        self._recent, self._older = defaultdict[float, Cursors](dict), defaultdict[float, Cursors](dict)
         self._with_backlog: set[float] = set()
         self._began_at: datetime | None = None
 
@@ -56,20 +56,26 @@ class Search:
         if not keeps:
             return False
         at, more = clock.read(using), False
-        begins = self._began_at is None or abs((at - self._began_at).total_seconds()) >= PAUSE
+        begins = self._began_at is None or abs((at - self._began_at).total_seconds()) >= MIN_SCAN_INTERVAL
         self._began_at = at if begins else self._began_at
-        for keep, names in _by_age(keeps).items():
+        for keep, names in _names_by_keep_seconds(keeps).items():
             delete = partial(
-                _slice, names, keep, keep_done=keep_done, looks=retention.LOOKS, at=at, using=using
+                _prune_batch,
+                names,
+                keep,
+                keep_done=keep_done,
+                looks=retention.MAX_WINDOWS,
+                at=at,
+                using=using,
             )
             recent = self._recent[keep]
             if begins:
-                recent.setdefault(JobState.SUCCEEDED, clock.after(at, -keep - RECENT))
+                recent.setdefault(JobState.SUCCEEDED, clock.add_seconds(at, -keep - RECENT_SECONDS))
             if recent and delete(past=recent)[1]:
                 recent.clear()
             if begins or keep in self._with_backlog:
                 self._with_backlog.discard(keep)
-                if delete(past=self._older[keep])[0] > retention.SLICE // 2:
+                if delete(past=self._older[keep])[0] > retention.BATCH_SIZE // 2:
                     self._with_backlog.add(keep)
             more |= bool(recent) or keep in self._with_backlog
         return more
@@ -80,67 +86,75 @@ def prune(
 ) -> int:
     """Delete all jobs whose ``keep`` time is over, in batches, and return how many."""
     at, total = clock.read(using), 0
-    for keep, names in _by_age(keeps).items():
-        delete = partial(_slice, names, keep, keep_done=keep_done, queues=queues, past={}, at=at, using=using)
+    for keep, names in _names_by_keep_seconds(keeps).items():
+        delete = partial(
+            _prune_batch, names, keep, keep_done=keep_done, queues=queues, past={}, at=at, using=using
+        )
         while count := delete()[0]:
             total += count
     return total
 
 
-def prunable(
+def count_prunable(
     keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
 ) -> int:
     """Return how many jobs ``prune`` would delete after the usual prune."""
     at, jobs = clock.read(using), Job.objects.using(using).filter(state=SUCCEEDED)
     if keep_done is not None:
-        usual = clock.after(at, -min(keep_done, retention.LONGEST_KEEP))
+        usual = clock.add_seconds(at, -min(keep_done, retention.MAX_KEEP_SECONDS))
         jobs = jobs.exclude(name=DELIVER, finished_at__lt=usual)
     return sum(
-        jobs.filter(_goes(names, queues, using), finished_at__lt=clock.after(at, -keep)).count()
-        for keep, names in _by_age(keeps).items()
+        jobs.filter(
+            _prunable_condition(names, queues, using), finished_at__lt=clock.add_seconds(at, -keep)
+        ).count()
+        for keep, names in _names_by_keep_seconds(keeps).items()
     )
 
 
-def _by_age(keeps: Mapping[str, float]) -> dict[float, list[str]]:
+def _names_by_keep_seconds(keeps: Mapping[str, float]) -> dict[float, list[str]]:
     names = defaultdict[float, list[str]](list)
     for name, keep in keeps.items():
-        names[max(keep, AT_LEAST)].append(name)
+        names[max(keep, MIN_KEEP_SECONDS)].append(name)
     return names
 
 
-def _goes(names: Collection[str], queues: Collection[str], using: str) -> Q:
+def _prunable_condition(names: Collection[str], queues: Collection[str], using: str) -> Q:
     """Return the condition that a job has or delivers one of the names, and that nothing references it."""
     # A delivery's argument is the JSON text of its job, so the quotes around the name are escaped.
     spelled = (encode_json(encode_json({"name": name})[1:-1])[1:-1] for name in names)
-    carries = Q(*(Contains(as_text("payload"), each) for each in spelled), _connector=Q.OR)
+    carries = Q(*(Contains(select_raw_text("payload"), each) for each in spelled), _connector=Q.OR)
     named = Q(name__in=names) | (Q(name=DELIVER) & carries)
-    return named & retention.in_queues(queues) & retention.unneeded(using)
+    return named & retention.in_queues(queues) & retention.is_unreferenced(using)
 
 
 @quarantining_unreadable
-def _slice(
+def _prune_batch(
     names: Collection[str],
     keep: float,
     *,
     keep_done: float | None,
     queues: Collection[str] = (),
-    past: Past,
+    past: Cursors,
     looks: int | None = None,
     at: datetime,
     using: str,
 ) -> tuple[int, bool]:
     """Return how many jobs were deleted, and whether to stop because too many deletes have failed."""
-    failures = retention.PruneFailures(None if looks is None else retention.MOST_REFUSALS)
-    keys_for = min(KEYS_FOR if keep_done is None else keep_done, retention.LONGEST_KEEP) - keep
-    before_delete = partial(_leave_traces, at=at, keys_until=clock.after(at, keys_for), using=using)
-    end, condition = clock.after(at, -keep), _goes(names, queues, using)
-    count = retention.prune_state(
-        JobState.SUCCEEDED, end, condition, retention.SLICE, past, looks, failures, using, before_delete
+    failures = retention.PruneFailures(None if looks is None else retention.MAX_REFUSALS)
+    keys_for = (
+        min(KEY_RETENTION_SECONDS if keep_done is None else keep_done, retention.MAX_KEEP_SECONDS) - keep
     )
-    return count, failures.is_enough
+    before_delete = partial(
+        _record_pruned_successes, at=at, keys_until=clock.add_seconds(at, keys_for), using=using
+    )
+    end, condition = clock.add_seconds(at, -keep), _prunable_condition(names, queues, using)
+    count = retention.prune_state(
+        JobState.SUCCEEDED, end, condition, retention.BATCH_SIZE, past, looks, failures, using, before_delete
+    )
+    return count, failures.should_stop
 
 
-def _leave_traces(ids: list[UUID], *, at: datetime, keys_until: datetime, using: str) -> None:
+def _record_pruned_successes(ids: list[UUID], *, at: datetime, keys_until: datetime, using: str) -> None:
     """Record that locked jobs have succeeded, and keep their keys for as long as those of other jobs.
 
     A key records its latest enqueue, so that an earlier enqueue from an outbox can't bring back old work.
@@ -155,7 +169,7 @@ def _leave_traces(ids: list[UUID], *, at: datetime, keys_until: datetime, using:
             generation=job.generation,
             created=True,
             recorded_at=job.enqueued_at,
-            deadline=clock.after(at, DEADLINE),
+            deadline=clock.add_seconds(at, DEFAULT_DEADLINE_SECONDS),
         )
         for job in jobs
     ]

@@ -12,54 +12,59 @@ from django.db.models import Case, Exists, ForeignObjectRel, OuterRef, Q, QueryS
 from django.db.models.lookups import Exact, IsNull
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.operation import DEADLINE, REMEMBERED, prune_digest
+from django_backwave.core.operation import DEFAULT_DEADLINE_SECONDS, REMEMBER_SECONDS, prune_digest
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
 from django_backwave.models import Consumer, Job, Key, Latch, Operation, Worker
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.models.readable import Readable
 from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
+from django_backwave.store.database.errors import is_deadlock, is_lock_timeout
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, lock_wait, skip_locked, writing
+from django_backwave.store.database.locking import (
+    has_row_locks,
+    limit_lock_wait,
+    skip_locked,
+    write_transaction,
+)
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.enqueue.unique.existing_jobs import remember_outcomes
+from django_backwave.store.enqueue.unique.existing_jobs import record_final_states
 from django_backwave.store.latches.pin_parents import refuse_pinned
-from django_backwave.store.latches.queries import any_of, column_of
-from django_backwave.store.latches.sweep import give_up
+from django_backwave.store.latches.queries import any_latch_id, job_column
+from django_backwave.store.latches.sweep import cancel_waiting_children
 
 #: The most rows that one batch of a prune deletes.
-SLICE = 500
+BATCH_SIZE = 500
 
 #: Seconds of silence after which a worker's row is dropped.
-WORKER_SILENCE = 24 * 3600.0
+WORKER_RETENTION_SECONDS = 24 * 3600.0
 
 #: A thousand years. Longer retention times are capped, because the cutoff must be a valid date.
-LONGEST_KEEP = 1000 * 365 * 24 * 3600.0
+MAX_KEEP_SECONDS = 1000 * 365 * 24 * 3600.0
 
 #: The most batches of jobs that one prune skips because other rows protect them.
-STEPS = 10
+MAX_SKIPPED_BATCHES = 10
 
 #: The old jobs that one statement searches, and the statements that a worker sends for each state. The search
 #: is bounded because jobs that other apps protect are never deleted, and there may be millions.
-WINDOW = 2000
-LOOKS = 20
+WINDOW_SIZE = 2000
+MAX_WINDOWS = 20
 
 #: If deleting a whole batch fails, its jobs are retried in groups of this size.
-PART = 25
+RETRY_BATCH_SIZE = 25
 
 #: How long a prune waits for a lock on rows of other apps. It gives up before deadlock detection starts.
-LOCK_WAIT = 0.2
+LOCK_WAIT_SECONDS = 0.2
 
 #: A prune stops after this many lock timeouts, because its worker can't claim or settle meanwhile.
-MOST_WAITS = 5
+MAX_LOCK_TIMEOUTS = 5
 
 #: A worker's prune stops after this many refused deletes: an unknown table may point at every old job.
-MOST_REFUSALS = 300
+MAX_REFUSALS = 300
 
 #: Called with the ids of locked jobs, in the transaction that then deletes them.
-type Note = Callable[[list[UUID]], None] | None
+type BeforeDelete = Callable[[list[UUID]], None] | None
 
 _DONE = (JobState.SUCCEEDED, JobState.CANCELLED)
 _DEAD = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
@@ -75,17 +80,17 @@ class PruneFailures:
     at: datetime | None = None  # the finish time of the job that was tried last
 
     @property
-    def is_enough(self) -> bool:
+    def should_stop(self) -> bool:
         """Whether the prune should stop trying."""
-        return self.waits >= MOST_WAITS or (self.most is not None and self.refusals >= self.most)
+        return self.waits >= MAX_LOCK_TIMEOUTS or (self.most is not None and self.refusals >= self.most)
 
-    def note(self, error: Exception, tried: list[UUID], using: str) -> None:
+    def record_error(self, error: Exception, tried: list[UUID], using: str) -> None:
         """Count an error. ``tried``: the jobs whose delete has failed, oldest first."""
-        if lock_timed_out(error) or lost_deadlock(error):
+        if is_lock_timeout(error) or is_deadlock(error):
             self.waits += 1
         else:
             self.refusals += 1
-        if self.is_enough:
+        if self.should_stop:
             first = Job.objects.using(using).filter(pk__in=tried[:1])
             self.at = next(iter(first.values_list("finished_at", flat=True)), None)
 
@@ -95,7 +100,7 @@ def prune(
     *,
     keep_done: float | None,
     keep_dead: float | None,
-    limit: int = SLICE,
+    limit: int = BATCH_SIZE,
     past: dict[JobState, datetime] | None = None,
     looks: int | None = None,
     spared: Collection[str] = (),
@@ -115,16 +120,18 @@ def prune(
     ``spared``: the job names whose succeeded jobs are left to ``keep_option.py``.
     """
     past = {} if past is None else past
-    at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
-    deletable = _unprotected(at, using) & in_queues(queues)
-    for state, end in _ends(keep_done, keep_dead, at):
+    at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MAX_REFUSALS)
+    deletable = _is_deletable(at, using) & in_queues(queues)
+    for state, end in _cutoffs_by_state(keep_done, keep_dead, at):
         old = Job.objects.using(using).filter(state=state.value, finished_at__lt=end)
-        if not old.order_by(by_instant("finished_at")).values_list("state")[:1]:  # ORDER BY forces the index
+        if not old.order_by(timestamp_order("finished_at")).values_list("state")[
+            :1
+        ]:  # ORDER BY forces the index
             continue
         if state is not JobState.SUCCEEDED:
-            give_up(old.filter(in_queues(queues)), using=using)
-        if count < limit and not failures.is_enough:
-            condition = deletable & _unless_kept(state, keep_dead, spared, at)
+            cancel_waiting_children(old.filter(in_queues(queues)), using=using)
+        if count < limit and not failures.should_stop:
+            condition = deletable & _has_no_own_retention(state, keep_dead, spared, at)
             count += prune_state(state, end, condition, limit - count, past, looks, failures, using)
     return count
 
@@ -138,7 +145,7 @@ def prune_state(
     looks: int | None,
     failures: PruneFailures,
     using: str,
-    before_delete: Note = None,
+    before_delete: BeforeDelete = None,
 ) -> int:
     """Delete up to ``limit`` matching jobs of one state that ended before ``end``, a window at a time."""
     count = 0
@@ -147,10 +154,10 @@ def prune_state(
         old = Q(state=state.value, finished_at__lt=end)
         if state in past:
             old &= Q(finished_at__gt=past[state])
-        window_end = _reach(old, using)
+        window_end = _window_end(old, using)
         window = old if window_end is None else old & Q(finished_at__lte=window_end)
-        count += _delete_slice(window & condition, limit - count, kept, failures, before_delete, using=using)
-        if failures.is_enough:
+        count += _delete_batch(window & condition, limit - count, kept, failures, before_delete, using=using)
+        if failures.should_stop:
             if failures.at is not None:
                 past[state] = to_utc(failures.at)
             break
@@ -160,19 +167,19 @@ def prune_state(
             past.pop(state, None)
             break
         past[state] = window_end
-        if len(kept) >= STEPS * limit:
+        if len(kept) >= MAX_SKIPPED_BATCHES * limit:
             break
     return count
 
 
-def _reach(old: Q, using: str) -> datetime | None:
+def _window_end(old: Q, using: str) -> datetime | None:
     """Return the finish time of the last job in the first window, or None if the window is not full."""
-    ends = Job.objects.using(using).filter(old).order_by(by_instant("finished_at"))
-    last = ends.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW]
+    ends = Job.objects.using(using).filter(old).order_by(timestamp_order("finished_at"))
+    last = ends.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE]
     return next((to_utc(at) for at in last if at is not None), None)
 
 
-def prunable(
+def count_prunable(
     *,
     keep_done: float | None,
     keep_dead: float | None,
@@ -183,7 +190,7 @@ def prunable(
 ) -> int:
     """Return how many jobs repeated calls of ``prune`` would delete."""
     jobs = Job.objects.using(using).filter(in_queues(queues))
-    olds = _old(keep_done, keep_dead, spared, clock.read(using, now), using)
+    olds = _prunable_conditions(keep_done, keep_dead, spared, clock.read(using, now), using)
     return sum(jobs.filter(old).count() for old in olds)
 
 
@@ -192,16 +199,22 @@ def in_queues(queues: Collection[str]) -> Q:
     return Q(queue__in=queues) if queues else Q()
 
 
-def _old(
+def _prunable_conditions(
     keep_done: float | None, keep_dead: float | None, spared: Collection[str], at: datetime, using: str
 ) -> Iterator[Q]:
     """Yield, for each state, the condition that a job is old and can be deleted."""
-    free = _unprotected(at, using)
-    for state, end in _ends(keep_done, keep_dead, at):
-        yield Q(state=state.value, finished_at__lt=end) & free & _unless_kept(state, keep_dead, spared, at)
+    free = _is_deletable(at, using)
+    for state, end in _cutoffs_by_state(keep_done, keep_dead, at):
+        yield (
+            Q(state=state.value, finished_at__lt=end)
+            & free
+            & _has_no_own_retention(state, keep_dead, spared, at)
+        )
 
 
-def _unless_kept(state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime) -> Q:
+def _has_no_own_retention(
+    state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime
+) -> Q:
     """Return the condition that no other retention applies: ``keep``, or ``keep_dead`` if discarded."""
     if state is JobState.SUCCEEDED and spared:
         return ~Q(name__in=spared)
@@ -209,34 +222,34 @@ def _unless_kept(state: JobState, keep_dead: float | None, spared: Collection[st
         return Q()
     if keep_dead is None:
         return ~DISCARDED
-    return ~DISCARDED | Q(finished_at__lt=clock.after(at, -min(keep_dead, LONGEST_KEEP)))
+    return ~DISCARDED | Q(finished_at__lt=clock.add_seconds(at, -min(keep_dead, MAX_KEEP_SECONDS)))
 
 
-def _ends(
+def _cutoffs_by_state(
     keep_done: float | None, keep_dead: float | None, at: datetime
 ) -> Iterator[tuple[JobState, datetime]]:
     """Yield each state with its cutoff time. A query for one state gets the oldest jobs without a sort."""
     for states, keep in ((_DONE, keep_done), (_DEAD, keep_dead)):
         for state in states if keep is not None else ():
-            yield state, clock.after(at, -min(keep or 0.0, LONGEST_KEEP))
+            yield state, clock.add_seconds(at, -min(keep or 0.0, MAX_KEEP_SECONDS))
 
 
-def _unprotected(at: datetime, using: str) -> Q:
+def _is_deletable(at: datetime, using: str) -> Q:
     """Return the condition that a job is unreferenced, and no prepared enqueue may ask how it ended."""
-    remembered = Operation.objects.using(using).filter(deadline__gt=clock.after(at, -REMEMBERED))
-    return ~Q(Exists(remembered.filter(pk=OuterRef("pk")))) & unneeded(using)
+    remembered = Operation.objects.using(using).filter(deadline__gt=clock.add_seconds(at, -REMEMBER_SECONDS))
+    return ~Q(Exists(remembered.filter(pk=OuterRef("pk")))) & is_unreferenced(using)
 
 
-def unneeded(using: str) -> Q:
+def is_unreferenced(using: str) -> Q:
     """Return the condition that no child may still read a job, and no row of another app protects it."""
     # A child that has not succeeded may still run, or be requeued.
     needed = (
         Latch.objects.using(using)
-        .alias(state=column_of("child_id"))
+        .alias(state=job_column("child_id"))
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
     # PostgreSQL estimates a plain IS NULL as rare, and would then check and sort all old jobs.
-    free = ~Q(Exact(Case(When(IsNull(any_of(needed, "parent_id"), True), then=0), default=1), 1))
+    free = ~Q(Exact(Case(When(IsNull(any_latch_id(needed, "parent_id"), True), then=0), default=1), 1))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
             rows = relation.related_model._base_manager.using(using)
@@ -244,18 +257,18 @@ def unneeded(using: str) -> Q:
     return free
 
 
-def _delete_slice(
-    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, before_delete: Note, *, using: str
+def _delete_batch(
+    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, before_delete: BeforeDelete, *, using: str
 ) -> int:
     """Delete the oldest jobs, and skip those that other rows protect.
 
     Only a failed delete shows that a job is protected. Tried jobs are added to ``kept``, and not tried again.
     """
     count = 0
-    for _ in range(STEPS):
+    for _ in range(MAX_SKIPPED_BATCHES):
         wanted = limit - count
         ended = Job.objects.using(using).filter(old).exclude(pk__in=kept).order_by("finished_at")[:wanted]
-        ids, deleted = _delete_ended(ended, old, failures, before_delete, using)
+        ids, deleted = _lock_and_delete(ended, old, failures, before_delete, using)
         count += deleted
         if deleted == wanted or len(ids) < wanted:
             break
@@ -263,8 +276,8 @@ def _delete_slice(
     return count
 
 
-def _delete_ended(
-    ended: QuerySet[Job], old: Q, failures: PruneFailures, before_delete: Note, using: str
+def _lock_and_delete(
+    ended: QuerySet[Job], old: Q, failures: PruneFailures, before_delete: BeforeDelete, using: str
 ) -> tuple[list[UUID], int]:
     """Lock and delete the jobs that are not locked; return their ids, and how many were deleted.
 
@@ -276,35 +289,36 @@ def _delete_ended(
     - Another app's row that refers to a job is locked. Waiting would block others, and could deadlock.
     """
     ids: list[UUID] = []
-    if failures.is_enough:
+    if failures.should_stop:
         return ids, 0
     try:
-        with writing(using):
+        with write_transaction(using):
             ids += skip_locked(ended, using=using).values_list("pk", flat=True)
-            staying = remember_outcomes(ids, using=using)
+            staying = record_final_states(ids, using=using)
             leaving = [pk for pk in ids if pk not in staying]
             if not leaving:
                 return ids, 0
-            with lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
+            with limit_lock_wait(LOCK_WAIT_SECONDS, using) if has_row_locks(using) else nullcontext():
                 if before_delete is not None:
                     before_delete(leaving)
-                return ids, _delete_these(old, leaving, using)
+                return ids, _delete_locked_jobs(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
         # InnoDB detects a deadlock before any timeout. Two prunes can deadlock, because a DELETE may scan a
         # small table and wait for the other's rows. That aborts a caller's transaction, so then re-raise.
-        gave_way = lock_timed_out(error) or (lost_deadlock(error) and not needs_commit(connections[using]))
+        gave_way = is_lock_timeout(error) or (is_deadlock(error) and not needs_commit(connections[using]))
         if not (isinstance(error, IntegrityError) or gave_way):
             raise
-        failures.note(error, ids, using)
-        size = PART if len(ids) > PART else 1
+        failures.record_error(error, ids, using)
+        size = RETRY_BATCH_SIZE if len(ids) > RETRY_BATCH_SIZE else 1
         parts = batched(ids, size) if len(ids) > 1 else ()
         some = Job.objects.using(using).filter(old).order_by("finished_at")
         return ids, sum(
-            _delete_ended(some.filter(pk__in=part), old, failures, before_delete, using)[1] for part in parts
+            _lock_and_delete(some.filter(pk__in=part), old, failures, before_delete, using)[1]
+            for part in parts
         )
 
 
-def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
+def _delete_locked_jobs(old: Q, ids: list[UUID], using: str) -> int:
     refuse_pinned(ids, using=using)
     # Check state and age again: on a database without row locks, a job may have been requeued meanwhile.
     jobs = Job.objects.using(using).filter(old, pk__in=ids).only("pk")
@@ -313,14 +327,14 @@ def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
     return count
 
 
-def note_early_prune(keep: float, *, queues: Collection[str], using: str, now: datetime) -> None:
+def record_early_prune(keep: float, *, queues: Collection[str], using: str, now: datetime) -> None:
     """Record that jobs are pruned earlier than the settings say, so a missing job may have been enqueued.
 
     The record gets the latest deadline of any plain enqueue whose job may be pruned, and is kept as long as
     an operation with that deadline.
     """
-    if keep < DEADLINE + REMEMBERED:
-        deadline = clock.after(now, DEADLINE - keep)
+    if keep < DEFAULT_DEADLINE_SECONDS + REMEMBER_SECONDS:
+        deadline = clock.add_seconds(now, DEFAULT_DEADLINE_SECONDS - keep)
         Operation.objects.using(using).bulk_create(
             Operation(digest=prune_digest(queue), recorded_at=now, deadline=deadline)
             for queue in queues or [""]
@@ -329,16 +343,16 @@ def note_early_prune(keep: float, *, queues: Collection[str], using: str, now: d
 
 def prune_workers(*, using: str, now: datetime | None = None) -> int:
     """Delete the rows of workers and consumers that have been silent for a day; return how many."""
-    silent = clock.after(clock.read(using, now), -WORKER_SILENCE)
+    silent = clock.add_seconds(clock.read(using, now), -WORKER_RETENTION_SECONDS)
     tables = (Worker.objects, Consumer.objects)
     return sum(rows.using(using).filter(seen_at__lt=silent).delete()[0] for rows in tables)
 
 
-def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = None) -> int:
+def prune_operations(*, limit: int = BATCH_SIZE, using: str, now: datetime | None = None) -> int:
     """Delete up to ``limit`` operations whose deadline was over a day ago; return how many."""
-    end = clock.after(clock.read(using, now), -REMEMBERED)
+    end = clock.add_seconds(clock.read(using, now), -REMEMBER_SECONDS)
     old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable()
-    with writing(using):
+    with write_transaction(using):
         ids = list(skip_locked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
         count = Operation.objects.using(using).filter(pk__in=ids).delete()[0] if ids else 0
         failpoint("prune: operations deleted")
@@ -348,8 +362,8 @@ def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = N
 # Keys.
 
 
-def forget(
-    *, limit: int = SLICE, queues: Collection[str] = (), using: str, now: datetime | None = None
+def prune_keys(
+    *, limit: int = BATCH_SIZE, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
     """Delete up to ``limit`` keys of which no job is left and whose window is over; return how many."""
     at = clock.read(using, now)
@@ -358,47 +372,47 @@ def forget(
     for state in sorted(TERMINAL):
         if count < limit:
             over = Q(settled_as=state.value, forget_at__lte=at) & in_queues(queues)
-            count += len(_forget(over, "forget_at", limit - count, using))
+            count += len(_prune_key_batch(over, "forget_at", limit - count, using))
     return count
 
 
-def forget_idle(
+def prune_idle_keys(
     idle_for: float, *, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
     """Delete all keys that no enqueue has used for ``idle_for`` seconds, in batches; return how many.
 
     As in ``prune_keys``, a key must have no jobs left. If its window has an end, that must have passed.
     """
-    idle = _idle(idle_for, clock.read(using, now)) & in_queues(queues)
+    idle = _is_idle_key(idle_for, clock.read(using, now)) & in_queues(queues)
     count, rest = 0, Q()
     # Page by id, because an index on the last use would have to be written at each enqueue.
-    while ids := _forget(idle & rest, "pk", SLICE, using):
+    while ids := _prune_key_batch(idle & rest, "pk", BATCH_SIZE, using):
         count, rest = count + len(ids), Q(pk__gt=ids[-1])
     return count
 
 
-def forgettable(
+def count_prunable_keys(
     *, idle_for: float | None = None, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
     """Return how many keys ``prune_keys``, and ``prune_idle_keys`` if ``idle_for`` is given, would delete."""
     at = clock.read(using, now)
     old = Q(settled_as__isnull=False, forget_at__lte=at)
     if idle_for is not None:
-        old |= _idle(idle_for, at)
-    return _without_jobs(old & in_queues(queues), using).count()
+        old |= _is_idle_key(idle_for, at)
+    return _keys_without_jobs(old & in_queues(queues), using).count()
 
 
-def _idle(idle_for: float, at: datetime) -> Q:
+def _is_idle_key(idle_for: float, at: datetime) -> Q:
     over = Q(forget_at=None) | Q(forget_at__lte=at)
-    return over & Q(used_at__lte=clock.after(at, -idle_for))
+    return over & Q(used_at__lte=clock.add_seconds(at, -idle_for))
 
 
-def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
+def _prune_key_batch(old: Q, order: str, limit: int, using: str) -> list[UUID]:
     """Delete up to ``limit`` matching keys without jobs, skipping locked ones, and return their ids."""
-    keys = _without_jobs(old, using).only("pk").readable().order_by(order)
+    keys = _keys_without_jobs(old, using).only("pk").readable().order_by(order)
     if not keys.values_list("pk")[:1]:  # the usual case, which needs no transaction
         return []
-    with writing(using):
+    with write_transaction(using):
         ids = list(skip_locked(keys[:limit], using=using).values_list("pk", flat=True))
         if ids:
             _delete_keys(ids, using)
@@ -413,6 +427,6 @@ def _delete_keys(ids: list[UUID], using: str) -> None:
         Key.objects.using(using).filter(pk__in=batch).delete()
 
 
-def _without_jobs(old: Q, using: str) -> Readable[Key]:
+def _keys_without_jobs(old: Q, using: str) -> Readable[Key]:
     jobs = Job.objects.using(using).filter(key=OuterRef("key"), queue=OuterRef("queue"))
     return Key.objects.using(using).filter(old, ~Exists(jobs))

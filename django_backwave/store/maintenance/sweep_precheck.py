@@ -7,32 +7,36 @@ from typing import Any, NamedTuple
 from django.db.models import Expression, QuerySet
 
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.database.compiled import Statement, compile_select
 
 #: Takes the database's time and an alias, and returns the queries that find work for one part of the sweep.
 #: The queries are compiled once, so they must depend on nothing else.
 type Finder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
 
 
-class Found(NamedTuple):
+class PrecheckResult(NamedTuple):
     """The finders whose queries returned a row, and the database's time."""
 
     due: set[Finder]
     at: datetime
 
 
-def with_work(finders: Sequence[Finder], *, using: str) -> Found:
+def find_pending_work(finders: Sequence[Finder], *, using: str) -> PrecheckResult:
     """Run all finders' queries in one statement, and return the finders that have work."""
-    time = clock.reading_sql(using) or "NULL"
-    [(at, *found)] = _firsts(clock.statement(using), finders=tuple(finders), time=time, using=using)
+    time = clock.time_column_sql(using) or "NULL"
+    [(at, *found)] = _select_has_work(
+        clock.statement_time(using), finders=tuple(finders), time=time, using=using
+    )
     due = {finder for finder, has_row in zip(finders, found, strict=True) if has_row}
-    return Found(due, clock.read(using) if at is None else clock.of_reading(at))
+    return PrecheckResult(due, clock.read(using) if at is None else clock.parse_time_column(at))
 
 
-@compiled.once
-def _firsts(at: Expression, *, finders: tuple[Finder, ...], time: str, using: str) -> Statement:
+@compiled.cached_statement
+def _select_has_work(at: Expression, *, finders: tuple[Finder, ...], time: str, using: str) -> Statement:
     # Not EXISTS, which drops the ORDER BY that makes each query use its index.
-    firsts = [[selecting(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders]
+    firsts = [
+        [compile_select(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders
+    ]
     columns = (" OR ".join(f"({each.sql}) IS NOT NULL" for each in selects) for selects in firsts)
     params = [param for selects in firsts for each in selects for param in each.params]
     return Statement(f"SELECT {time}, {', '.join(columns)}", params, columns=())

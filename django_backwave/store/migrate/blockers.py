@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from django.db import DatabaseError, connections
 
-from django_backwave.base.durations import duration
+from django_backwave.base.durations import format_duration
 from django_backwave.store.database.locking import is_postgres
 
 
@@ -59,7 +59,7 @@ _MYSQL_OLDEST = f"""
 """
 
 
-def blocker(table: str, *, index: bool, using: str) -> Session | None:
+def find_blocker(table: str, *, index: bool, using: str) -> Session | None:
     """Return the oldest session that holds up a change of a table, or the build of an ``index`` on it."""
     for sql in [_POSTGRES] if is_postgres(using) else [_MYSQL_HOLDER, _MYSQL_OLDEST]:
         # The database user may lack the privilege to read these views.
@@ -70,7 +70,7 @@ def blocker(table: str, *, index: bool, using: str) -> Session | None:
     return None
 
 
-def describe(session: Session | None) -> str:
+def describe_session(session: Session | None) -> str:
     """Describe a session in words that can end a sentence."""
     if session is None:
         return "a session that the server does not name"
@@ -78,13 +78,13 @@ def describe(session: Session | None) -> str:
         session.user and f"user {session.user}",
         session.program,
         session.host and f"from {session.host}",
-        session.seconds is not None and f"in a transaction for {duration(session.seconds)}",
+        session.seconds is not None and f"in a transaction for {format_duration(session.seconds)}",
     ]
     named = f"session {session.id} ({', '.join(fact for fact in facts if fact) or 'of the server'})"
     return named if session.certain else f"another session, probably {named}"
 
 
-def remedy(session: Session | None, using: str) -> str:
+def describe_remedy(session: Session | None, using: str) -> str:
     """Return a sentence on how to find or end the blocking session."""
     postgres = is_postgres(using)
     privilege = "the role pg_read_all_stats" if postgres else "the PROCESS privilege"

@@ -10,27 +10,29 @@ from django_backwave import migrations
 from django_backwave.store.database.errors import is_missing_from_schema
 
 
-def explain(*, migrated: str) -> None:
+def start_explaining(*, migrated: str) -> None:
     """Until ``stop_explaining``, add the remedy to an error about a table or a column of this app."""
     stop_explaining(migrated=migrated)  # an earlier run that failed has left its wrappers in place
-    for connection in _connections(migrated):
+    for connection in _connections_to_wrap(migrated):
         # Insert at the front, because Django removes the last wrapper when an ``execute_wrapper()`` ends.
-        connection.execute_wrappers.insert(0, _Explainer(is_migrated=connection.alias == migrated))
+        connection.execute_wrappers.insert(
+            0, _MissingTableExplainer(is_migrated=connection.alias == migrated)
+        )
 
 
 def stop_explaining(*, migrated: str) -> None:
     """Remove the wrappers that ``start_explaining`` has added to this thread's connections."""
-    for connection in _connections(migrated):
+    for connection in _connections_to_wrap(migrated):
         wrappers = connection.execute_wrappers
-        wrappers[:] = [each for each in wrappers if not isinstance(each, _Explainer)]
+        wrappers[:] = [each for each in wrappers if not isinstance(each, _MissingTableExplainer)]
 
 
-def _connections(migrated: str) -> set[Any]:
+def _connections_to_wrap(migrated: str) -> set[Any]:
     """Return all initialized connections too: the system checks have made the one for the jobs' database."""
     return {connections[migrated], *connections.all(initialized_only=True)}
 
 
-class _Explainer:
+class _MissingTableExplainer:
     def __init__(self, *, is_migrated: bool) -> None:
         self._is_migrated = is_migrated
 

@@ -17,7 +17,7 @@ from django_backwave import conf
 _APP = "django_backwave"
 
 
-def put_ours_first(plan: list[tuple[Migration, bool]]) -> None:
+def put_backwave_migrations_first(plan: list[tuple[Migration, bool]]) -> None:
     """Change the dependencies of the running ``migrate``, and add to its ``plan`` what they now require."""
     forwards = [one for one, backwards in plan if not backwards]
     data_migrations = [(one.app_label, one.name) for one in forwards if _may_enqueue(one)]

@@ -14,10 +14,12 @@ from django.db.migrations.state import ProjectState
 from django_backwave import conf
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.migrate.statements import Sender
+from django_backwave.store.migrate.statements import StatementSender
 
 
-def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]) -> None:
+def adapt_migrations(
+    plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]
+) -> None:
     """Prepare the migrations of this app that a plan applies. ``report`` gets a line for each delay.
 
     Migrations run unchanged in three cases: for a new installation, whose tables nobody uses yet; on SQLite,
@@ -26,16 +28,18 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
     ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
     if not has_row_locks(using) or needs_commit(connections[using]):
         return
-    if any(not one.dependencies and not _was_begun(one, using) for one in ours):
+    if any(not one.dependencies and not _was_partly_applied(one, using) for one in ours):
         return
     for migration in ours:
-        sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)
+        sender = StatementSender(
+            str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report
+        )
         # Each statement commits by itself, so that no table stays locked while the next one is awaited.
         migration.atomic = False  # type: ignore[misc]
-        migration.apply = partial(_apply, migration, sender)  # type: ignore[method-assign]
+        migration.apply = partial(_apply_with_sender, migration, sender)  # type: ignore[method-assign]
 
 
-def _was_begun(first: Migration, using: str) -> bool:
+def _was_partly_applied(first: Migration, using: str) -> bool:
     """Whether an interrupted run left tables of the first migration, as it does on MariaDB and MySQL.
 
     Tables with other columns don't count. Skipping their creation would record a schema that doesn't exist.
@@ -56,8 +60,8 @@ def _was_begun(first: Migration, using: str) -> bool:
         )
 
 
-def _apply(
-    migration: Migration, sender: Sender, state: ProjectState, editor: BaseDatabaseSchemaEditor
+def _apply_with_sender(
+    migration: Migration, sender: StatementSender, state: ProjectState, editor: BaseDatabaseSchemaEditor
 ) -> ProjectState:
     with editor.connection.execute_wrapper(sender):
         state = type(migration).apply(migration, state, editor)

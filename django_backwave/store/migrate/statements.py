@@ -15,30 +15,30 @@ from typing import Any
 from django.core.management import CommandError
 from django.db import DatabaseError, InterfaceError, InternalError, connections, transaction
 
-from django_backwave.base.durations import duration
+from django_backwave.base.durations import format_duration
 from django_backwave.store.database.errors import (
-    exists_already,
-    lock_timed_out,
-    lost_deadlock,
-    one_line,
-    took_too_long,
+    is_deadlock,
+    is_duplicate_schema_object,
+    is_lock_timeout,
+    is_statement_timeout,
+    one_line_message,
 )
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.database.transactions import is_pooled
-from django_backwave.store.migrate.blockers import blocker, describe, remedy
+from django_backwave.store.database.transactions import is_behind_pooler
+from django_backwave.store.migrate.blockers import describe_remedy, describe_session, find_blocker
 
 #: How long a statement waits for its lock. PostgreSQL cancels a blocking autovacuum only after one second,
 #: and MySQL accepts only whole seconds.
-POSTGRES_WAIT = 1.2
-MYSQL_WAIT = 1
+POSTGRES_WAIT_SECONDS = 1.2
+MYSQL_WAIT_SECONDS = 1
 
 #: Seconds between two tries. The pause doubles, so that retries during a long backup rarely block others.
 FIRST_PAUSE = 1.0
 LONGEST_PAUSE = 10.0
 
 #: The largest timeout that PostgreSQL accepts.
-_MOST_MILLIS = 2**31 - 1
+_MAX_TIMEOUT_MILLIS = 2**31 - 1
 
 _CHANGE = re.compile(r"(?P<verb>CREATE TABLE|ALTER TABLE|ALTER INDEX|CREATE .*? ON) [\"`](?P<table>\w+)")
 _INDEX = re.compile(r'(?P<create>CREATE (?:UNIQUE )?INDEX )(?:CONCURRENTLY )?(?=.*?"(?P<name>\w+)" ON )')
@@ -49,7 +49,7 @@ _INVALID_INDEX = """
 """
 
 
-class Sender:
+class StatementSender:
     """An execute wrapper for one migration. ``timeout``: the seconds after which a statement gives up."""
 
     def __init__(self, migration: str, *, using: str, timeout: float, report: Callable[[str], None]) -> None:
@@ -79,66 +79,69 @@ class Sender:
                 concurrent = f"{index['create']}CONCURRENTLY {sql[index.end() :]}"
                 self._build_index(send, concurrent, index["name"], table)
             else:
-                self._keep_trying(send, sql, table)
+                self._send_with_retries(send, sql, table)
         except DatabaseError as error:
-            if not exists_already(error):
+            if not is_duplicate_schema_object(error):
                 raise
             self._report(f"Done by an earlier run: {shorten(sql, 90, placeholder=' ...')}")
         return None
 
-    def _keep_trying(self, send: Callable[[str], None], sql: str, table: str) -> None:
+    def _send_with_retries(self, send: Callable[[str], None], sql: str, table: str) -> None:
         """Retry a statement until it gets its lock. Only waiting counts towards the timeout, not working."""
         postgres = is_postgres(self._using)
-        wait = POSTGRES_WAIT if postgres else MYSQL_WAIT
+        wait = POSTGRES_WAIT_SECONDS if postgres else MYSQL_WAIT_SECONDS
         left, pause = self._timeout, FIRST_PAUSE
         named: set[int | None] = set()
         while True:
             try:
-                with (_postgres_briefly if postgres else _mysql_briefly)(self._using):
+                with (_postgres_short_lock_wait if postgres else _mysql_short_lock_wait)(self._using):
                     return send(sql)
             except DatabaseError as error:
                 if not _was_blocked(error):
                     raise
                 left -= wait
                 if left <= 0:
-                    raise self._gave_up(table, index=False) from error
-            session = blocker(table, index=False, using=self._using)
+                    raise self._give_up(table, index=False) from error
+            session = find_blocker(table, index=False, using=self._using)
             if (session_id := session and session.id) not in named:
                 named.add(session_id)
-                self._report(f"Table {table} is in use by {describe(session)}. Trying again.")
+                self._report(f"Table {table} is in use by {describe_session(session)}. Trying again.")
             time.sleep(min(pause, left))
             left, pause = left - pause, min(2 * pause, LONGEST_PAUSE)
 
     def _build_index(self, send: Callable[[str], None], sql: str, name: str, table: str) -> None:
         """Build a PostgreSQL index concurrently. That blocks no other session, so there is one long try."""
-        if session := blocker(table, index=True, using=self._using):
-            self._report(f"Index {name} waits for {describe(session)}. That blocks nobody.")
-        limits = {"lock_timeout": min(_MOST_MILLIS, round(self._timeout * 1000) or 1), "statement_timeout": 0}
+        if session := find_blocker(table, index=True, using=self._using):
+            self._report(f"Index {name} waits for {describe_session(session)}. That blocks nobody.")
+        limits = {
+            "lock_timeout": min(_MAX_TIMEOUT_MILLIS, round(self._timeout * 1000) or 1),
+            "statement_timeout": 0,
+        }
         # A pooler would hand the session, with these settings, to its other clients.
-        pooled = is_pooled(connections[self._using])
+        pooled = is_behind_pooler(connections[self._using])
         try:
-            with nullcontext() if pooled else _session(limits, self._using):
+            with nullcontext() if pooled else _session_settings(limits, self._using):
                 _drop_if_invalid(name, table, self._using)
                 send(sql)
         except DatabaseError as error:
-            if pooled and (_was_blocked(error) or took_too_long(error)):
+            if pooled and (_was_blocked(error) or is_statement_timeout(error)):
                 raise CommandError(
-                    f"{self._migration}: the build of index {name} was ended ({one_line(error)}). Behind a "
+                    f"{self._migration}: the build of index {name} was ended ({one_line_message(error)}). Behind a "
                     "pooler the server's timeouts can't be lifted. Nothing is lost: run migrate again with "
                     "settings that bypass the pooler."
                 ) from error
             if _was_blocked(error):
-                raise self._gave_up(table, index=True) from error
+                raise self._give_up(table, index=True) from error
             raise
 
-    def _gave_up(self, table: str, *, index: bool) -> CommandError:
-        session = blocker(table, index=index, using=self._using)
+    def _give_up(self, table: str, *, index: bool) -> CommandError:
+        session = find_blocker(table, index=index, using=self._using)
         self._report("Giving up.\n")
         what = f"an index of {table} waits for" if index else f"table {table} is in use by"
         return CommandError(
-            f"{self._migration} gave up after {duration(self._timeout)}: {what} {describe(session)}. "
+            f"{self._migration} gave up after {format_duration(self._timeout)}: {what} {describe_session(session)}. "
             "Nothing is lost, and migrate continues from here when you run it again. "
-            f"{remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
+            f"{describe_remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
         )
 
 
@@ -160,28 +163,28 @@ def _drop_if_invalid(name: str, table: str, using: str) -> None:
 
 
 def _was_blocked(error: DatabaseError) -> bool:
-    return lock_timed_out(error) or lost_deadlock(error)
+    return is_lock_timeout(error) or is_deadlock(error)
 
 
 @contextmanager
-def _postgres_briefly(using: str) -> Iterator[None]:
+def _postgres_short_lock_wait(using: str) -> Iterator[None]:
     # SET LOCAL limits the settings to this transaction, because the session may belong to a pooler.
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
-        cursor.execute(f"SET LOCAL lock_timeout = {round(POSTGRES_WAIT * 1000):d}")
+        cursor.execute(f"SET LOCAL lock_timeout = {round(POSTGRES_WAIT_SECONDS * 1000):d}")
         cursor.execute("SET LOCAL statement_timeout = 0")
         yield
 
 
 @contextmanager
-def _mysql_briefly(using: str) -> Iterator[None]:
+def _mysql_short_lock_wait(using: str) -> Iterator[None]:
     connection: Any = connections[using]
     unlimited = {"max_statement_time": 0} if connection.mysql_is_mariadb else {}
-    with _session({"lock_wait_timeout": MYSQL_WAIT, **unlimited}, using):
+    with _session_settings({"lock_wait_timeout": MYSQL_WAIT_SECONDS, **unlimited}, using):
         yield
 
 
 @contextmanager
-def _session(settings: Mapping[str, int], using: str) -> Iterator[None]:
+def _session_settings(settings: Mapping[str, int], using: str) -> Iterator[None]:
     """Change settings of the session, and restore them for the migrations of other apps."""
     ask = "SHOW {}" if is_postgres(using) else "SELECT @@SESSION.{}"
     before = {}

@@ -16,7 +16,11 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import add, queries
 from django_backwave.store.operate import locks
-from django_backwave.store.operate.actions import locked_states, locked_states_and_sequences, record
+from django_backwave.store.operate.actions import (
+    lock_and_read_states,
+    lock_states_and_sequences,
+    record_actions,
+)
 
 
 def reschedule(
@@ -28,13 +32,15 @@ def reschedule(
     """
     when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
     ids = list(job_ids)
-    with locks.of_jobs(ids, using=using):
+    with locks.lock_jobs(ids, using=using):
         values = {"due_at": to_utc(due_at), "first_due_at": None}
-        states = _adjust("reschedule", ids, values, when, actor=actor, using=using, now=now)
+        states = _update_pending_jobs("reschedule", ids, values, when, actor=actor, using=using, now=now)
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
         # Lanes hold only due jobs, so make these READY. A claim returns them to their lanes once due.
         Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
-    return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+    return {
+        job_id: _result_for_state(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()
+    }
 
 
 def run_now(
@@ -42,21 +48,27 @@ def run_now(
 ) -> dict[UUID, RescheduleResult]:
     """Make jobs due now, without waiting for their parents. A job still waits for its turn in a sequence."""
     ids = list(job_ids)
-    with locks.of_jobs(ids, using=using):
+    with locks.lock_jobs(ids, using=using):
         behind = _behind_in_sequence(ids, using, now)
         ids = [job_id for job_id in ids if job_id not in behind]
-        values = {"due_at": clock.instant(using, now), "first_due_at": None}
-        states = _adjust("run_now", ids, values, "due now", actor=actor, using=using, now=now)
+        values = {"due_at": clock.current_time(using, now), "first_due_at": None}
+        states = _update_pending_jobs("run_now", ids, values, "due now", actor=actor, using=using, now=now)
         add.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
-    results = {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+    results = {
+        job_id: _result_for_state(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()
+    }
     return results | dict.fromkeys(behind, RescheduleResult.IN_SEQUENCE)
 
 
 def _behind_in_sequence(job_ids: list[UUID], using: str, now: datetime | None) -> set[UUID]:
     """Lock jobs, and return those that wait for an earlier job of their sequence."""
-    _, names = locked_states_and_sequences(job_ids, using)
-    sequences.advance_for_caller(names.values(), using=using, now=now)
-    return set(queries.jobs(list(names), using).filter(queries.AFTER_OTHERS).values_list("pk", flat=True))
+    _, names = lock_states_and_sequences(job_ids, using)
+    sequences.advance_if_read_committed(names.values(), using=using, now=now)
+    return set(
+        queries.jobs_by_id(list(names), using)
+        .filter(queries.WAITS_FOR_OTHER_JOBS)
+        .values_list("pk", flat=True)
+    )
 
 
 def change(
@@ -77,16 +89,18 @@ def change(
     if not values:
         raise ValueError("change() takes a priority, a queue, or both.")
     ids = list(job_ids)
-    keyed = set() if queue is None else _keyed(ids, queue, using)
+    keyed = set() if queue is None else _keyed_in_other_queue(ids, queue, using)
     free = [job_id for job_id in ids if job_id not in keyed]
-    with locks.of_jobs(free, using=using):
+    with locks.lock_jobs(free, using=using):
         text = "changed" if priority is None else f"changed to priority {priority}"
-        states = _adjust("change", free, values, text, queue=queue or "", actor=actor, using=using, now=now)
-    results = {job_id: _result(ChangeResult, "CHANGED", state) for job_id, state in states.items()}
+        states = _update_pending_jobs(
+            "change", free, values, text, queue=queue or "", actor=actor, using=using, now=now
+        )
+    results = {job_id: _result_for_state(ChangeResult, "CHANGED", state) for job_id, state in states.items()}
     return results | dict.fromkeys(keyed, ChangeResult.KEYED)
 
 
-def _adjust(
+def _update_pending_jobs(
     verb: str,
     job_ids: Iterable[UUID],
     values: dict[str, Any],
@@ -98,25 +112,25 @@ def _adjust(
     now: datetime | None,
 ) -> dict[UUID, int]:
     """Write these values to the jobs that are pending, and record that; return each job's previous state."""
-    states = locked_states(job_ids, using)
+    states = lock_and_read_states(job_ids, using)
     Job.objects.using(using).filter(pk__in=states, state__in=PENDING).update(**values)
     failpoint("adjust: rows written")
     done = {job_id: result_text for job_id, state in states.items() if state in PENDING}
     if "due_at" in values:
         add_ons.call("rescheduled", list(done), values["due_at"], using=using)
     if done:
-        notify.wake({notify.ANYWHERE}, using=using)
-    record(verb, done, queue=queue, actor=actor, at=clock.instant(using, now), using=using)
+        notify.wake_workers({notify.ANY_QUEUE}, using=using)
+    record_actions(verb, done, queue=queue, actor=actor, at=clock.current_time(using, now), using=using)
     return states
 
 
-def _keyed(job_ids: list[UUID], queue: str, using: str) -> set[UUID]:
+def _keyed_in_other_queue(job_ids: list[UUID], queue: str, using: str) -> set[UUID]:
     """Return the jobs that have a key and are not in ``queue``."""
     jobs = Job.objects.using(using).filter(pk__in=job_ids, key__isnull=False).exclude(queue=queue)
     return set(jobs.values_list("pk", flat=True))
 
 
-def _result[Result: Enum](kind: type[Result], done: str, state: int) -> Result:
+def _result_for_state[Result: Enum](kind: type[Result], done: str, state: int) -> Result:
     if state in PENDING:
         return kind[done]
     return kind["RUNNING" if state == JobState.RUNNING else "ALREADY_FINISHED"]

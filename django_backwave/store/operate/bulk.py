@@ -23,7 +23,7 @@ from django_backwave.core.actions import RequeueResult
 from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Job, Latch
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.models.readable import Readable
 from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.database import clock
@@ -32,23 +32,23 @@ from django_backwave.store.operate import actions
 from django_backwave.store.operate.discard import discard
 
 #: The most jobs that one step changes.
-SLICE = 1000
+BATCH_SIZE = 1000
 
 #: The most rows that one step reads.
-WINDOW = 20_000
+WINDOW_SIZE = 20_000
 
 #: A count stops after this many matching jobs, or after this many windows.
-MOST_COUNTED = 10_000
-MOST_WINDOWS = 25
+MAX_COUNTED = 10_000
+MAX_WINDOWS = 25
 
 #: The most job ids that a count returns as examples.
-EXAMPLES = 10
+MAX_EXAMPLES = 10
 
-type Sieve = Callable[[list[UUID]], list[UUID]]
+type IdFilter = Callable[[list[UUID]], list[UUID]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Slice:
+class BatchResult:
     """The result for each job of a step, and where the next step starts; None if all is done."""
 
     results: Mapping[UUID, Enum]
@@ -56,7 +56,7 @@ class Slice:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Count:
+class MatchCount:
     """How many jobs match. ``exact`` is False if counting stopped at its bound, so that there may be more."""
 
     number: int
@@ -66,11 +66,13 @@ class Count:
 
 
 def cancel_step(
-    matching: Q, *, before: UUID | None = None, only: Sieve = list, actor: str = "", using: str
-) -> Slice:
+    matching: Q, *, before: UUID | None = None, only: IdFilter = list, actor: str = "", using: str
+) -> BatchResult:
     """Cancel a batch of matching unfinished jobs with an id below ``before``. ``only`` filters the ids."""
     where = matching & CANCELLABLE
-    return _step(lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using)
+    return _run_batch_by_id(
+        lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using
+    )
 
 
 def requeue_step(
@@ -83,22 +85,22 @@ def requeue_step(
     warn_of_cancelled: bool = False,
     actor: str = "",
     using: str,
-) -> Slice:
+) -> BatchResult:
     """Requeue a batch of the matching jobs that may be requeued. ``state`` restricts them to one state."""
     requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
     matching &= ~DISCARDED
     if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
-        return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
-    ids, end = _last_ended(matching, _only(state, REQUEUEABLE), before, using)
-    remaining = _yet_to_requeue(matching, state, _instant(before), using)
-    ids = list(dict.fromkeys([*_ancestors(ids, remaining), *ids]))
+        return _run_batch_by_id(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
+    ids, end = _next_ended_batch(matching, _selected_states(state, REQUEUEABLE), before, using)
+    remaining = _yet_to_requeue(matching, state, _from_bookmark(before), using)
+    ids = list(dict.fromkeys([*_ancestors_to_requeue(ids, remaining), *ids]))
     ids = list(dict.fromkeys([*_cancelled_in_sequences(ids, remaining), *ids]))
     results: dict[UUID, Enum] = {}
-    unasked = _among(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
-    for batch in batched(ids, SLICE):
+    unasked = _matching_ids(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
+    for batch in batched(ids, BATCH_SIZE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
     _warn_of_cancelled([id for id in unasked if results.get(id) is RequeueResult.REQUEUED], using)
-    return Slice(results=results, before=end)
+    return BatchResult(results=results, before=end)
 
 
 def discard_step(
@@ -110,30 +112,30 @@ def discard_step(
     done: bool | None = None,
     actor: str = "",
     using: str,
-) -> Slice:
+) -> BatchResult:
     """Discard a batch of the matching dead letters. ``state`` restricts them to one state."""
-    ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
+    ids, end = _next_ended_batch(matching, _selected_states(state, GIVEN_UP), before, using)
     results: dict[UUID, Enum] = {}
-    for batch in batched(ids, SLICE):
+    for batch in batched(ids, BATCH_SIZE):
         results |= discard(batch, note=note, done=done, matching=matching, actor=actor, using=using)
-    return Slice(results=results, before=end)
+    return BatchResult(results=results, before=end)
 
 
-def _only(state: JobState | None, among: Collection[JobState]) -> list[JobState]:
+def _selected_states(state: JobState | None, among: Collection[JobState]) -> list[JobState]:
     return [each for each in sorted(among) if state in (None, each)]
 
 
-def _last_ended(
+def _next_ended_batch(
     matching: Q, states: list[JobState], before: UUID | None, using: str
 ) -> tuple[list[UUID], UUID | None]:
     """Return a batch of the matching jobs that ended before a bookmark, and the next bookmark."""
-    parts, end = next(_ended_windows(states, _instant(before), using))
+    parts, end = next(_ended_windows(states, _from_bookmark(before), using))
     parts = [part.filter(matching) for part in parts]
     # Jobs with the same finish time go into the same step, because the bookmark can't tell them apart.
-    if (full := _nth_end(parts, SLICE)) is not None:
+    if (full := _nth_latest_end(parts, BATCH_SIZE)) is not None:
         parts, end = [part.filter(finished_at__gte=full) for part in parts], full
     ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
-    return ids, None if end is None else _bookmark(end)
+    return ids, None if end is None else _to_bookmark(end)
 
 
 def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
@@ -147,14 +149,16 @@ def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
         mistakes.warn("requeue_of_cancelled", name, text, about=pk)
 
 
-def _related(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
-    batches = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, SLICE))
+def _related_ids(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
+    batches = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, BATCH_SIZE))
     return {id for batch in batches for id in batch.values_list(other, flat=True)}
 
 
-def _among(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
+def _matching_ids(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
     return [
-        pk for batch in batched(ids, SLICE) for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
+        pk
+        for batch in batched(ids, BATCH_SIZE)
+        for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
     ]
 
 
@@ -172,13 +176,13 @@ def _cancelled_in_sequences(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
     A requeued job goes to the end of its sequence, so requeueing the newest first would reverse their order.
     """
     cancelled = jobs.filter(state=CANCELLED, sequence__isnull=False)
-    found = (cancelled.filter(pk__in=batch) for batch in batched(ids, SLICE))
+    found = (cancelled.filter(pk__in=batch) for batch in batched(ids, BATCH_SIZE))
     names = {name for some in found for name in some.values_list("sequence", flat=True)}
-    found = (cancelled.filter(sequence__in=batch) for batch in batched(names, SLICE))
+    found = (cancelled.filter(sequence__in=batch) for batch in batched(names, BATCH_SIZE))
     return [pk for some in found for pk in some.order_by("enqueued_at", "pk").values_list("pk", flat=True)]
 
 
-def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
+def _ancestors_to_requeue(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
     """Return the ancestors among ``jobs`` that must be requeued before ``ids``, oldest first.
 
     A child with "run_anyway" that was requeued first could start before its parent's batch is requeued.
@@ -186,15 +190,15 @@ def _ancestors(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
     latches = Latch.objects.using(jobs.db).filter(if_failed=IfFailed.RUN_ANYWAY)
     found, level = set[UUID](), set(ids)
     while level:
-        level = set(_among(jobs, _related(latches, level, "child_id", "parent_id") - found))
+        level = set(_matching_ids(jobs, _related_ids(latches, level, "child_id", "parent_id") - found))
         found |= level
     return sorted(found)
 
 
-def requeue_start(*, using: str) -> UUID:
+def initial_requeue_bookmark(*, using: str) -> UUID:
     """Return the ``before`` bookmark that covers all jobs that have ended by now, and no later ones."""
-    last = _nth_end(_ended(sorted(REQUEUEABLE), using), 1) or clock.read(using)
-    return _bookmark(last + _MICROSECOND)
+    last = _nth_latest_end(_ended_jobs_by_state(sorted(REQUEUEABLE), using), 1) or clock.read(using)
+    return _to_bookmark(last + _MICROSECOND)
 
 
 CANCELLABLE = Q(state__in=sorted(UNFINISHED))
@@ -204,62 +208,66 @@ REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
 STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
 
 
-def count(matching: Q, *, using: str) -> Count:
+def count(matching: Q, *, using: str) -> MatchCount:
     """Count the matching jobs, newest first, up to ``MAX_COUNTED``."""
-    return _count(matching, (([window.order_by("-pk")], end) for window, end in _windows(None, using)))
-
-
-def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
-    """Count the matching jobs that may be requeued, up to ``MAX_COUNTED``."""
-    return _count(
-        matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using), with_keyed=True
+    return _count_in_windows(
+        matching, (([window.order_by("-pk")], end) for window, end in _id_windows(None, using))
     )
 
 
-def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
+def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> MatchCount:
+    """Count the matching jobs that may be requeued, up to ``MAX_COUNTED``."""
+    return _count_in_windows(
+        matching & ~DISCARDED,
+        _ended_windows(_selected_states(state, REQUEUEABLE), None, using),
+        with_keyed=True,
+    )
+
+
+def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> MatchCount:
     """Count the matching dead letters, up to ``MAX_COUNTED``."""
-    return _count(matching, _ended_windows(_only(state, GIVEN_UP), None, using))
+    return _count_in_windows(matching, _ended_windows(_selected_states(state, GIVEN_UP), None, using))
 
 
-def _count(
+def _count_in_windows(
     matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
-) -> Count:
+) -> MatchCount:
     number, examples, keyed = 0, list[UUID](), list[UUID]()
 
-    def so_far(*, exact: bool) -> Count:
-        return Count(
-            number=min(number, MOST_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
+    def so_far(*, exact: bool) -> MatchCount:
+        return MatchCount(
+            number=min(number, MAX_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
         )
 
     for seen, (parts, end) in enumerate(windows, start=1):
         for part in (part.filter(matching) for part in parts):
-            found = part[: MOST_COUNTED + 1 - number].count()
+            found = part[: MAX_COUNTED + 1 - number].count()
             ids = cast("Readable[Job]", part).only("pk").readable().values_list("pk", flat=True)
-            examples += ids[: min(found, EXAMPLES - len(examples))]  # an empty slice costs no query
+            examples += ids[: min(found, MAX_EXAMPLES - len(examples))]  # an empty slice costs no query
             keyed += ids.filter(key__isnull=False)[: found if with_keyed else 0]
             number += found
-            if number > MOST_COUNTED:
+            if number > MAX_COUNTED:
                 return so_far(exact=False)
-        if seen == MOST_WINDOWS and end is not None:
+        if seen == MAX_WINDOWS and end is not None:
             return so_far(exact=False)
     return so_far(exact=True)
 
 
-def _step(
+def _run_batch_by_id(
     operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
-) -> Slice:
-    window, end = next(_windows(before, using))
-    ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
+) -> BatchResult:
+    window, end = next(_id_windows(before, using))
+    ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:BATCH_SIZE])
     results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
-    return Slice(results=results, before=ids[-1] if len(ids) == SLICE else end)
+    return BatchResult(results=results, before=ids[-1] if len(ids) == BATCH_SIZE else end)
 
 
-def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
+def _id_windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
     """Yield the jobs below an id in windows, each with its lowest id if there may be more below."""
     while True:
         jobs = Job.objects.using(using)
         rest = jobs.all() if before is None else jobs.filter(pk__lt=before)
-        ends = rest.order_by("-pk").values_list("pk", flat=True)[WINDOW - 1 : WINDOW]
+        ends = rest.order_by("-pk").values_list("pk", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE]
         end = next(iter(ends), None)
         yield (rest if end is None else rest.filter(pk__gte=end)), end
         if end is None:
@@ -267,9 +275,9 @@ def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], U
         before = end
 
 
-def _ended(states: list[JobState], using: str) -> list[QuerySet[Job]]:
+def _ended_jobs_by_state(states: list[JobState], using: str) -> list[QuerySet[Job]]:
     """Return the jobs of each of these states, in the order of the index of finished jobs."""
-    jobs = Job.objects.using(using).order_by(by_instant("finished_at", descending=True))
+    jobs = Job.objects.using(using).order_by(timestamp_order("finished_at", descending=True))
     return [jobs.filter(state=each.value) for each in states]
 
 
@@ -277,11 +285,11 @@ def _ended_windows(
     states: list[JobState], before: datetime | None, using: str
 ) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
     """Yield windows of the jobs that ended before a time, each with its earliest end if more follow."""
-    ended = _ended(states, using)
+    ended = _ended_jobs_by_state(states, using)
     while True:
         earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
         rest = [jobs.filter(earlier) for jobs in ended]
-        ends = [jobs.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW] for jobs in rest]
+        ends = [jobs.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE] for jobs in rest]
         before = max((to_utc(at) for each in ends for at in each if at), default=None)
         if before is None:
             # The last window also has the jobs that were ended by hand, and so have no finish time.
@@ -290,7 +298,7 @@ def _ended_windows(
         yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
 
 
-def _nth_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
+def _nth_latest_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
     """Return the nth latest finish time across all parts, or None if there are fewer jobs."""
     ends = [to_utc(at) for jobs in parts for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
     return sorted(ends)[-nth] if len(ends) >= nth else None
@@ -300,10 +308,10 @@ _FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UT
 _MICROSECOND = timedelta(microseconds=1)
 
 
-def _bookmark(at: datetime) -> UUID:
+def _to_bookmark(at: datetime) -> UUID:
     """Encode a timestamp as a UUID, the type that callers keep for ``before``. The UUID has no version."""
     return UUID(int=(at - _FIRST) // _MICROSECOND)
 
 
-def _instant(bookmark: UUID | None) -> datetime | None:
-    return None if bookmark is None else _FIRST + min(bookmark, _bookmark(_LAST)).int * _MICROSECOND
+def _from_bookmark(bookmark: UUID | None) -> datetime | None:
+    return None if bookmark is None else _FIRST + min(bookmark, _to_bookmark(_LAST)).int * _MICROSECOND

@@ -6,7 +6,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 
 
-def refuse(aliases: Iterable[str]) -> None:
+def refuse_foreign_transactions(aliases: Iterable[str]) -> None:
     """Raise ForeignTransaction in the cases in which an enqueue in one of these databases would raise it."""
     for alias in aliases:
         try:

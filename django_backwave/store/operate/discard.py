@@ -16,15 +16,15 @@ from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.models import Action, Job
 from django_backwave.store import sequences
-from django_backwave.store.common.end_columns import discarding
+from django_backwave.store.common.end_columns import columns_for_discard
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import add, queries
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import (
-    bring_back,
-    holding_with_descendants,
-    locked_states_and_sequences,
+    lock_states_and_sequences,
+    lock_with_descendants,
+    requeue_descendants,
 )
 
 
@@ -48,18 +48,18 @@ def discard(
     ids = list(job_ids)
     if done is None:
         _warn_of_children(ids, using)
-    with holding_with_descendants(ids, using=using, now=now) if done else locks.of_jobs(ids, using=using):
-        states, sequence_names = locked_states_and_sequences(ids, using, matching)
+    with lock_with_descendants(ids, using=using, now=now) if done else locks.lock_jobs(ids, using=using):
+        states, sequence_names = lock_states_and_sequences(ids, using, matching)
         going = {job_id for job_id, state in states.items() if state in among}
-        at = clock.instant(using, now)
+        at = clock.current_time(using, now)
         Job.objects.using(using).filter(pk__in=going, state__in=among).update(
-            **discarding(at, using, done=bool(done))
+            **columns_for_discard(at, using, done=bool(done))
         )
         if done:
-            bring_back(going, actor=actor, using=using, now=now)
+            requeue_descendants(going, actor=actor, using=using, now=now)
         else:
-            add.end_holds(going, using=using)
-        sequences.advance_for_caller(sequence_names.values(), using=using, now=now)
+            add.convert_holds_to_waits(going, using=using)
+        sequences.advance_if_read_committed(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value
         values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": result, "detail": note or None}
@@ -70,8 +70,8 @@ def discard(
 
 
 def _warn_of_children(job_ids: list[UUID], using: str) -> None:
-    dead = queries.jobs(job_ids, using).filter(state__in=GIVEN_UP)
-    for pk, name in queries.with_patient_children(dead).values_list("pk", "name")[:1]:
+    dead = queries.jobs_by_id(job_ids, using).filter(state__in=GIVEN_UP)
+    for pk, name in queries.with_waiting_children(dead).values_list("pk", "name")[:1]:
         text = (
             f"The discard of the job {pk} of {name} cancels the jobs that wait for it. If its work was done "
             "by hand, requeue them and use Run now. Next time give done=True, so that they run, or else "

@@ -9,14 +9,14 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.latches import BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.latches import BY_HAND, HOLD, IfFailed, Parent, cancels_child, opens_latch
 from django_backwave.core.states import SUCCEEDED
 from django_backwave.models import Job, Latch
 from django_backwave.store.database import clock
 from django_backwave.store.latches import queries
 
 
-def too_early(at: Any) -> Q:
+def is_before_first_due_time(at: Any) -> Q:
     """Return the condition that a job has never started, and that its due time is still to come.
 
     Once a job has started, its due time comes from a retry or a wait, and not from the user.
@@ -24,14 +24,14 @@ def too_early(at: Any) -> Q:
     return Q(due_at__gt=at, attempt__lte=Coalesce("unstarted", 0))
 
 
-def for_copies(
+def fields_for_copies(
     job_ids: Collection[UUID], at: datetime, *, copy_ids: Mapping[UUID, UUID] | None = None, using: str
 ) -> dict[UUID, dict[str, Any]]:
     """Return the fields of ``NewJob`` that each job's copy keeps.
 
     ``copy_ids`` maps each job that is being copied to its copy, which replaces that job as a parent.
     """
-    early = Job.objects.using(using).filter(too_early(at), pk__in=job_ids)
+    early = Job.objects.using(using).filter(is_before_first_due_time(at), pk__in=job_ids)
     due = {pk: to_utc(due_at) for pk, due_at in early.values_list("pk", "due_at")}
     kept: dict[UUID, dict[str, Any]] = {pk: {"run_after": due.get(pk)} for pk in job_ids}
     parents: dict[UUID, dict[UUID, int | None]] = {pk: {} for pk in job_ids}
@@ -49,13 +49,13 @@ def for_copies(
 
 def skips_a_parent(job_ids: Collection[UUID], *, using: str) -> bool:
     """Whether the copy of one of these jobs would run without the success of a parent that it needed."""
-    kept = for_copies(job_ids, clock.read(using), using=using)
+    kept = fields_for_copies(job_ids, clock.read(using), using=using)
     return any(end == BY_HAND for fields in kept.values() for _, end in fields["ended_parents"])
 
 
 def _parent_latches(job_ids: Collection[UUID], using: str) -> QuerySet[Latch, Any]:
     """Return the latches of jobs in the order of their ``after``, with each parent's state or None."""
-    latches = Latch.objects.using(using).filter(child_id__in=job_ids).exclude(queries.only_orders())
+    latches = Latch.objects.using(using).filter(child_id__in=job_ids).exclude(queries.is_ordering_latch())
     state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
     return latches.order_by("pk").values_list("child_id", "parent_id", "if_failed", "ended_as", state)
 
@@ -67,7 +67,7 @@ def _ended_as_for_copy(if_failed: IfFailed, ended_as: int | None, state: int | N
     A pruned parent keeps its latch, so that ``parents()`` raises instead of leaving it out.
     """
     if state is None:
-        return ended_as if ended_as is not None and opens(if_failed, ended_as) else BY_HAND
+        return ended_as if ended_as is not None and opens_latch(if_failed, ended_as) else BY_HAND
     if state == SUCCEEDED:
         return SUCCEEDED
-    return BY_HAND if cancels(if_failed, state) else None
+    return BY_HAND if cancels_child(if_failed, state) else None

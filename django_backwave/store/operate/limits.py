@@ -6,54 +6,54 @@ from itertools import batched
 from django.db.models import Q, QuerySet
 
 from django_backwave.core.bounds import ACTOR_LENGTH
-from django_backwave.core.limits import Numbers
+from django_backwave.core.limits import LimitNumbers
 from django_backwave.models import Action, Limit
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import waiting, writing
+from django_backwave.store.database.locking import lock_rows, write_transaction
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.limits.gates import under
+from django_backwave.store.limits.gates import names_limit_or_lane
 
 
-def set_numbers(key: str, numbers: Numbers, *, keep: bool, actor: str, using: str) -> bool:
+def set_numbers(key: str, numbers: LimitNumbers, *, keep: bool, actor: str, using: str) -> bool:
     """Override the numbers of a limit or a lane, and return whether any changed.
 
     A number that is None keeps its override if ``keep`` is true, and otherwise reverts to the code's value.
     """
     given = {name: value for name, value in numbers._asdict().items() if value is not None}
-    values = {f"set_{name}": given.get(name) for name in (given if keep else Numbers._fields)}
+    values = {f"set_{name}": given.get(name) for name in (given if keep else LimitNumbers._fields)}
     detail = ", ".join(f"{name}={value:.16g}" for name, value in given.items())
-    with writing(using):
+    with write_transaction(using):
         at, rows = clock.read(using), Limit.objects.using(using).filter(pk=key)
         if "/" in key and given:
             upsert(Limit, [Limit(key, spent_at=at)], ["each"], using=using)  # a lane may have no row yet
-        if waiting(rows, using=using).values(*values).first() in (None, values):
+        if lock_rows(rows, using=using).values(*values).first() in (None, values):
             return False
         rows.update(**values, set_by=actor[:ACTOR_LENGTH] if given else "")
-        _record(key, "set_limit" if given else "reset_limit", detail, at, actor, using)
+        _record_action(key, "set_limit" if given else "reset_limit", detail, at, actor, using)
     return True
 
 
 def reopen(key: str, *, actor: str, using: str) -> bool:
     """Reopen a closed tenant, or a closed limit and all its tenants. Return whether any was closed."""
-    with writing(using):
+    with write_transaction(using):
         at = clock.read(using)
-        closed = closings(key, at, using=using)
+        closed = closed_rows(key, at, using=using)
         keys = list(closed.order_by("pk").values_list("pk", flat=True))
         opened = sum(closed.filter(pk__in=batch).update(closed_until=at) for batch in batched(keys, 500))
         if opened:
-            _record(key, "open_limit", "", at, actor, using)
+            _record_action(key, "open_limit", "", at, actor, using)
     return bool(opened)
 
 
-def closings(key: str, at: datetime, *, using: str) -> QuerySet[Limit]:
+def closed_rows(key: str, at: datetime, *, using: str) -> QuerySet[Limit]:
     """Return the closed rows that ``reopen`` would open."""
     return Limit.objects.using(using).filter(
-        Q(pk=key) if "/" in key else under(key, "key"), closed_until__gt=at
+        Q(pk=key) if "/" in key else names_limit_or_lane(key, "key"), closed_until__gt=at
     )
 
 
-def _record(key: str, verb: str, detail: str, at: datetime, actor: str, using: str) -> None:
+def _record_action(key: str, verb: str, detail: str, at: datetime, actor: str, using: str) -> None:
     Action.objects.using(using).create(
         at=at, actor=actor[:ACTOR_LENGTH], verb=verb, name=key, result="changed", detail=detail
     )
-    notify.wake({notify.ANYWHERE}, using=using)
+    notify.wake_workers({notify.ANY_QUEUE}, using=using)

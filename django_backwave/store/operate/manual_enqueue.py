@@ -3,23 +3,23 @@
 from django_backwave.core.keys import OnConflict
 from django_backwave.core.work import NewJob
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import writing
-from django_backwave.store.enqueue.prepared import Carried, Command, carry_out
+from django_backwave.store.database.locking import write_transaction
+from django_backwave.store.enqueue.prepared import CommandResult, EnqueueCommand, execute_command
 from django_backwave.store.enqueue.unique.result import EnqueueResult
-from django_backwave.store.operate.actions import record
+from django_backwave.store.operate.actions import record_actions
 
 
-def enqueue(command: Command, *, actor: str, using: str) -> Carried:
-    """Do what ``carry_out`` does, and write an Action unless this is a repeat."""
-    with writing(using):
-        carried = carry_out(command, using=using)
+def enqueue(command: EnqueueCommand, *, actor: str, using: str) -> CommandResult:
+    """Do what ``execute_command`` does, and write an Action unless this is a repeat."""
+    with write_transaction(using):
+        carried = execute_command(command, using=using)
         if carried.now:
-            done = {carried.landed.job_id: result_of(command.job, carried.landed)}
-            record("enqueue", done, actor=actor, at=clock.instant(using, None), using=using)
+            done = {carried.result.job_id: describe_result(command.job, carried.result)}
+            record_actions("enqueue", done, actor=actor, at=clock.current_time(using, None), using=using)
         return carried
 
 
-def result_of(job: NewJob, landed: EnqueueResult) -> str:
+def describe_result(job: NewJob, landed: EnqueueResult) -> str:
     """Describe an enqueue's result. The admission isn't enough, because a repeated replacement has RETURN."""
     if landed.job_id == job.id:
         return "enqueued"

@@ -11,9 +11,9 @@ from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.models import Action, Pause
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lost_deadlock
+from django_backwave.store.database.errors import is_deadlock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import write_transaction
 from django_backwave.store.database.open_transactions import needs_commit
 
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
@@ -26,7 +26,7 @@ class Pauses(NamedTuple):
     names: frozenset[str]
 
 
-def pauses(*, names_of: Callable[[str], Collection[str]] = lambda name: (name,), using: str) -> Pauses:
+def read_pauses(*, names_of: Callable[[str], Collection[str]] = lambda name: (name,), using: str) -> Pauses:
     """Return the paused queues and names. Each worker calls this at each heartbeat.
 
     ``names_of`` adds a job's other names. They are not stored, because a later deploy may bring more.
@@ -45,21 +45,23 @@ def pause(
     """
     while True:
         try:
-            return _pause(kind, target, actor=actor, using=using, now=now)
+            return _write_pause(kind, target, actor=actor, using=using, now=now)
         except OperationalError as error:
             # On InnoDB, two inserts deadlock on what an earlier pause has left in the unique index. One of
             # them wins, so the next try finds its row. A caller's transaction is aborted, so then re-raise.
-            if not lost_deadlock(error) or needs_commit(connections[using]):
+            if not is_deadlock(error) or needs_commit(connections[using]):
                 raise
 
 
-def _pause(kind: Pause.Kind, target: str, *, actor: str, using: str, now: datetime | None) -> PauseResult:
-    with writing(using):
-        values = {"at": clock.instant(using, now), "actor": actor[:ACTOR_LENGTH]}
+def _write_pause(
+    kind: Pause.Kind, target: str, *, actor: str, using: str, now: datetime | None
+) -> PauseResult:
+    with write_transaction(using):
+        values = {"at": clock.current_time(using, now), "actor": actor[:ACTOR_LENGTH]}
         _row, created = Pause.objects.using(using).get_or_create(kind=kind, target=target, defaults=values)
         result = PauseResult.PAUSED if created else PauseResult.ALREADY_PAUSED
         failpoint("pause: row written")
-        _record("pause", kind, target, result, actor=actor, using=using, now=now)
+        _record_action("pause", kind, target, result, actor=actor, using=using, now=now)
     return result
 
 
@@ -74,20 +76,20 @@ def resume(
 ) -> ResumeResult:
     """End a pause, also under a job's other names, and record the call."""
     targets = names_of(target) if kind == NAME else [target]
-    with writing(using):
+    with write_transaction(using):
         deleted, _ = Pause.objects.using(using).filter(kind=kind, target__in=targets).delete()
         result = ResumeResult.RESUMED if deleted else ResumeResult.NOT_PAUSED
         failpoint("resume: row deleted")
-        _record("resume", kind, target, result, actor=actor, using=using, now=now)
+        _record_action("resume", kind, target, result, actor=actor, using=using, now=now)
     return result
 
 
-def _record(
+def _record_action(
     verb: str, kind: str, target: str, result: Enum, *, actor: str, using: str, now: datetime | None
 ) -> None:
     column = "queue" if kind == QUEUE else "name"
     Action.objects.using(using).create(
-        at=clock.instant(using, now),
+        at=clock.current_time(using, now),
         actor=actor[:ACTOR_LENGTH],
         verb=verb,
         result=result.value,

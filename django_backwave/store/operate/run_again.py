@@ -15,29 +15,29 @@ from django_backwave.base.timestamps import to_utc
 from django_backwave.core.actions import RunAgain, RunAgainResult
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.work import STORED, NewJob
+from django_backwave.core.work import STORED_FIELDS, NewJob
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.enqueue.unique import existing_jobs, keys
 from django_backwave.store.operate import inherited_values, locks
-from django_backwave.store.operate.actions import record
+from django_backwave.store.operate.actions import record_actions
 
-type Place = tuple[str, str]
-
-
-_COPIED = [name for name in STORED if name not in ("id", "generation", "state")]
+type QueueAndKey = tuple[str, str]
 
 
-def _itself(name: str) -> frozenset[str]:
+_COPIED_FIELDS = [name for name in STORED_FIELDS if name not in ("id", "generation", "state")]
+
+
+def _without_aliases(name: str) -> frozenset[str]:
     return frozenset({name})
 
 
 def run_again(
     job_ids: Iterable[UUID],
     *,
-    names: Callable[[str], frozenset[str]] = _itself,
+    names: Callable[[str], frozenset[str]] = _without_aliases,
     actor: str = "",
     using: str,
     now: datetime | None = None,
@@ -50,25 +50,27 @@ def run_again(
     jobs if ``actor`` is given.
     """
     ids = list(job_ids)
-    sequence_names = sequences.names_of(ids, using=using).values()
-    with locks.holding(existing_jobs.ids_of(ids, using=using), sequence_names=sequence_names, using=using):
-        busy = existing_jobs.hold(ids, using=using, now=now)
-        olds = _jobs(ids, using)
-        rows = _rows(olds, using)
-        results = {old.pk: _result(old, rows.get(_place(old)), busy, names) for old in olds}
+    sequence_names = sequences.read_sequence_names(ids, using=using).values()
+    with locks.lock_without_deadlock(
+        existing_jobs.read_key_ids(ids, using=using), sequence_names=sequence_names, using=using
+    ):
+        busy = existing_jobs.lock_keys_for_requeue(ids, using=using, now=now)
+        olds = _read_originals(ids, using)
+        rows = _read_key_rows(olds, using)
+        results = {old.pk: _decide_result(old, rows.get(_queue_and_key(old)), busy, names) for old in olds}
         allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
         begun: dict[UUID, RunAgain] = {}
-        for news in _batches(_copies(allowed, rows, clock.read(using, now), using)):
+        for news in _group_by_parents(_build_copies(allowed, rows, clock.read(using, now), using)):
             landed = keys.enqueue(list(news.values()), copies=True, using=using, now=now)
             for pk, end in zip(news, landed, strict=True):
                 begun[pk] = RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
         failpoint("run again: jobs written")
-        _record(allowed, begun, actor=actor, at=clock.instant(using, now), using=using)
+        _record_runs(allowed, begun, actor=actor, at=clock.current_time(using, now), using=using)
         refused = [old for old in olds if old.pk not in begun]
-        return begun | _refusals(refused, results, rows, using)
+        return begun | _refusal_results(refused, results, rows, using)
 
 
-def _result(
+def _decide_result(
     old: Job, row: Key | None, busy: Collection[UUID], names: Callable[[str], frozenset[str]]
 ) -> RunAgainResult:
     if old.key is None:
@@ -78,42 +80,44 @@ def _result(
     return RunAgainResult.KEY_BUSY if old.pk in busy else RunAgainResult.ENQUEUED
 
 
-def _refusals(
-    refused: list[Job], results: dict[UUID, RunAgainResult], rows: dict[Place, Key], using: str
+def _refusal_results(
+    refused: list[Job], results: dict[UUID, RunAgainResult], rows: dict[QueueAndKey, Key], using: str
 ) -> dict[UUID, RunAgain]:
     """Return the result for each refused job, with the generation that prevents its copy, if any."""
-    unfinished = _unfinished(refused, using)
+    unfinished = _unfinished_generations(refused, using)
     refusals = {}
     for old in refused:
-        row = rows.get(_place(old))
+        row = rows.get(_queue_and_key(old))
         newest = (None, None) if row is None else (row.job_id, row.generation)
-        refusals[old.pk] = RunAgain(results[old.pk], *unfinished.get(_place(old), newest))
+        refusals[old.pk] = RunAgain(results[old.pk], *unfinished.get(_queue_and_key(old), newest))
     return refusals
 
 
 # Reads. The keys are locked, so no new generation can start meanwhile.
 
 
-def _jobs(ids: list[UUID], using: str) -> list[Any]:
+def _read_originals(ids: list[UUID], using: str) -> list[Any]:
     """Return the jobs in the order in which they are to be run again, with their JSON as it is stored."""
     jobs = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
     jobs = jobs.defer("payload", "output", "headers", "progress", "cause")
-    return list(jobs.annotate(**{f"stored_{name}": Job.as_stored(name) for name in _COPIED}).readable())
+    return list(
+        jobs.annotate(**{f"stored_{name}": Job.as_stored(name) for name in _COPIED_FIELDS}).readable()
+    )
 
 
-def _place(job: Job) -> Place:
+def _queue_and_key(job: Job) -> QueueAndKey:
     return job.queue, job.key or ""
 
 
-def _rows(jobs: Iterable[Job], using: str) -> dict[Place, Key]:
+def _read_key_rows(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, Key]:
     """Return the rows of the jobs' keys."""
-    ids = {Key.id_of(*_place(job)) for job in jobs if job.key is not None}
+    ids = {Key.id_of(*_queue_and_key(job)) for job in jobs if job.key is not None}
     return {(row.queue, row.key): row for row in Key.objects.using(using).filter(pk__in=ids)}
 
 
-def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]]:
+def _unfinished_generations(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, tuple[UUID, int]]:
     """Return the job id and number of each key's newest unfinished generation. Extra keys may appear."""
-    places = {_place(job) for job in jobs if job.key is not None}
+    places = {_queue_and_key(job) for job in jobs if job.key is not None}
     found = Job.objects.using(using).filter(key__in={key for _, key in places}, state__in=UNFINISHED)
     found = found.filter(queue__in={queue for queue, _ in places}).order_by("generation")
     rows = found.values_list("queue", "key", "pk", "generation")
@@ -123,10 +127,12 @@ def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]
 # Writes.
 
 
-def _copies(olds: list[Any], rows: dict[Place, Key], at: datetime, using: str) -> dict[UUID, NewJob]:
+def _build_copies(
+    olds: list[Any], rows: dict[QueueAndKey, Key], at: datetime, using: str
+) -> dict[UUID, NewJob]:
     """Return the jobs that do the same work again, by the originals' ids. No ``expires`` is copied."""
     copy_ids = dict(zip((old.pk for old in olds), new_ids(len(olds)), strict=True))
-    kept = inherited_values.for_copies(list(copy_ids), at, copy_ids=copy_ids, using=using)
+    kept = inherited_values.fields_for_copies(list(copy_ids), at, copy_ids=copy_ids, using=using)
     tags: dict[UUID, list[tuple[str, str]]] = {old.pk: [] for old in olds}
     for tag in Tag.objects.using(using).filter(job_id__in=tags).order_by("pk").readable():
         tags[tag.job_id].append((tag.key, tag.value))
@@ -135,15 +141,15 @@ def _copies(olds: list[Any], rows: dict[Place, Key], at: datetime, using: str) -
             id=copy_ids[old.pk],
             backoff=old.backoff,
             tags=tuple(tags[old.pk]),
-            intent=_intent(old, rows.get(_place(old))),
+            intent=_intent_for_copy(old, rows.get(_queue_and_key(old))),
             **kept[old.pk],
-            **{name: getattr(old, f"stored_{name}") for name in _COPIED},
+            **{name: getattr(old, f"stored_{name}") for name in _COPIED_FIELDS},
         )
         for old in olds
     }
 
 
-def _batches(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
+def _group_by_parents(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
     """Group the copies by their parents, which the jobs of one enqueue must share. Parents come first."""
     originals = {new.id: pk for pk, new in copies.items()}
     parents = {
@@ -156,13 +162,13 @@ def _batches(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
     return list(batches.values())
 
 
-def _intent(old: Job, row: Key | None) -> Intent:
+def _intent_for_copy(old: Job, row: Key | None) -> Intent:
     """Return the key options for a copy: a new generation, with the same window as the last one."""
     names = {old.name} if row is None else {old.name, row.name}
-    return Intent(old.key or "", OnConflict.NEW_GENERATION, _window(row), frozenset(names))
+    return Intent(old.key or "", OnConflict.NEW_GENERATION, _window_from_key_row(row), frozenset(names))
 
 
-def _window(row: Key | None) -> Window | float:
+def _window_from_key_row(row: Key | None) -> Window | float:
     """Reconstruct a key's window from its row, which stores only when the window ends."""
     if row is None or row.forget_at is None:
         return Window.FOREVER
@@ -170,7 +176,7 @@ def _window(row: Key | None) -> Window | float:
     return seconds if seconds > 0 else Window.UNFINISHED
 
 
-def _record(olds: list[Job], begun: dict[UUID, RunAgain], *, actor: str, at: Any, using: str) -> None:
+def _record_runs(olds: list[Job], begun: dict[UUID, RunAgain], *, actor: str, at: Any, using: str) -> None:
     """Write an Action for each job that was run again, and one for its copy."""
     texts: dict[UUID, str] = {}
     for old in olds:
@@ -178,4 +184,4 @@ def _record(olds: list[Job], begun: dict[UUID, RunAgain], *, actor: str, at: Any
         texts[old.pk] = f"generation {generation}, job {job_id}"
         if job_id is not None:
             texts[job_id] = f"of generation {old.generation}, job {old.pk}"
-    record("run_again", texts, actor=actor, at=at, using=using)
+    record_actions("run_again", texts, actor=actor, at=at, using=using)

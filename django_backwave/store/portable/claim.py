@@ -14,19 +14,19 @@ from django.db.models import QuerySet
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import RUNNING, WAITING
-from django_backwave.core.work import CLAIMED, Claimed
+from django_backwave.core.work import CLAIMED_COLUMNS, Claimed
 from django_backwave.models import Job, Lease
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.models.job import JSON_COLUMNS
-from django_backwave.models.readable import require, stored_type
+from django_backwave.models.readable import require_readable, stored_type
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.common.end_columns import cancel_expired
 from django_backwave.store.common.paused_names import IndexRange
-from django_backwave.store.common.pending_jobs import priorities, ready_jobs
+from django_backwave.store.common.pending_jobs import ready_jobs, ready_priorities
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.database.compiled import Statement, compile_select
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import skip_locked, writing
+from django_backwave.store.database.locking import skip_locked, write_transaction
 
 
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
@@ -35,9 +35,9 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
     Expired jobs are cancelled instead. A job with a ``lane`` is under a limit, and becomes WAITING there. Of
     the jobs that can't be prefetched, at most one per free slot is leased.
     """
-    with writing(using):
+    with write_transaction(using):
         at = clock.read(using, now)
-        picked = _pick(request, at, using)
+        picked = _lock_candidates(request, at, using)
         if not picked:
             return ClaimResult([], [])
         expired = [pick.job.job_id for pick in picked if pick.expires_at and to_utc(pick.expires_at) <= at]
@@ -54,16 +54,16 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
         return ClaimResult(jobs, cancelled, len(skipped), moved_to_lanes=tuple(moved_to_lanes.values()))
 
 
-class Pick(NamedTuple):
+class Candidate(NamedTuple):
     """A job that a claim has read but not leased yet, so ``job.attempt`` is still the previous number."""
 
     job: Claimed
     expires_at: datetime | None
 
     @classmethod
-    def of(cls, row: tuple[Any, ...], at: datetime) -> Pick:
+    def from_row(cls, row: tuple[Any, ...], at: datetime) -> Candidate:
         """Build a candidate from a row with the ``SELECTED_COLUMNS``."""
-        require(_fit(*map(type, row)))
+        require_readable(_has_expected_types(*map(type, row)))
         *plain, due_at, enqueued_at, unroutable_since, expires_at, counted_attempt = row
         since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
         left = None if expires_at is None else (to_utc(expires_at) - at).total_seconds()
@@ -85,29 +85,29 @@ def may_prefetch(failures: int, max_attempts: int, expires_at: datetime | None) 
     return failures == 0 and max_attempts > 1 and expires_at is None
 
 
-def _pick(request: ClaimRequest, at: datetime, using: str) -> list[Pick]:
-    picked: dict[UUID, Pick] = {}
+def _lock_candidates(request: ClaimRequest, at: datetime, using: str) -> list[Candidate]:
+    picked: dict[UUID, Candidate] = {}
     skip_names = request.windows.names if request.windows else ()
-    for queue, priority, index_range in _ranges(request, using):
+    for queue, priority, index_range in _search_ranges(request, using):
         room = request.limit - len(picked)
-        rows = _lock_due(queue, priority, at, index_range, skip_names, room=room, using=using)
-        picked |= {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
+        rows = _lock_due_jobs(queue, priority, at, index_range, skip_names, room=room, using=using)
+        picked |= {pick.job.job_id: pick for pick in (Candidate.from_row(row, at) for row in rows)}
         if len(picked) == request.limit:
             break
     return list(picked.values())
 
 
-def _ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
+def _search_ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
     """Yield where to search: each priority of each queue, or only its window while names are paused."""
     windows = request.windows
     for queue in request.queues:
-        for priority in windows.by_priority if windows else priorities(queue, using):
+        for priority in windows.by_priority if windows else ready_priorities(queue, using):
             for index_range in windows.index_ranges(priority) if windows else [{}]:
                 yield queue, priority, index_range
 
 
-@compiled.once
-def _lock_due(
+@compiled.cached_statement
+def _lock_due_jobs(
     queue: str,
     priority: int,
     at: datetime,
@@ -119,18 +119,24 @@ def _lock_due(
 ) -> Statement:
     due = ready_jobs(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
     wanted = due.filter(**index_range).exclude(name__in=skip_names)
-    first = wanted.order_by(by_instant("due_at"), "pk")[:room]
-    return selecting(skip_locked(first, using=using).values_list(*SELECTED))
+    first = wanted.order_by(timestamp_order("due_at"), "pk")[:room]
+    return compile_select(skip_locked(first, using=using).values_list(*SELECTED_COLUMNS))
 
 
 def lease_jobs(
-    claimable: QuerySet[Job], picked: Iterable[Pick], *, worker: str, lease: float, at: datetime, using: str
+    claimable: QuerySet[Job],
+    picked: Iterable[Candidate],
+    *,
+    worker: str,
+    lease: float,
+    at: datetime,
+    using: str,
 ) -> list[Claimed]:
     """Start the next attempt and the lease of each picked job that is still ``claimable``, and return those.
 
     Without row locks, another worker may have claimed some since they were picked.
     """
-    groups: defaultdict[tuple[int, int | None, float], list[Pick]] = defaultdict(list)
+    groups: defaultdict[tuple[int, int | None, float], list[Candidate]] = defaultdict(list)
     for pick in picked:
         own = pick.job.lease_seconds
         groups[pick.job.attempt, pick.job.unstarted, lease if own is None else own].append(pick)
@@ -144,7 +150,7 @@ def lease_jobs(
             worker=worker,
             started_at=None,
             progress=None,
-            lease_expires_at=clock.after(at, seconds),
+            lease_expires_at=clock.add_seconds(at, seconds),
             state=RUNNING,
         )
         if changed < len(ids):
@@ -156,13 +162,13 @@ def lease_jobs(
     return claimed
 
 
-_COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at", "counted_attempt"]
+_COLUMNS = [*CLAIMED_COLUMNS, "due_at", "enqueued_at", "unroutable_since", "expires_at", "counted_attempt"]
 
 #: The columns that a claim reads. JSON stays encoded, so that the handlers' threads do the decoding.
-SELECTED = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _COLUMNS]
+SELECTED_COLUMNS = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _COLUMNS]
 
 
 @cache
-def _fit(*kinds: type) -> bool:
+def _has_expected_types(*kinds: type) -> bool:
     """Whether a row's values have the types of ``_COLUMNS``. Cached, because almost all rows are alike."""
     return all(map(issubclass, kinds, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))

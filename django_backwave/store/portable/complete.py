@@ -7,17 +7,22 @@ from django.db import connections
 from django_backwave.models import Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
-from django_backwave.store.common.settlements import CompletionResult, Settlement, row_values, write_history
+from django_backwave.store.common.settlements import (
+    CompletionResult,
+    Settlement,
+    job_update_values,
+    write_history,
+)
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import by_primary_key, waiting
+from django_backwave.store.database.locking import force_primary_key, lock_rows
 
 
 def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
     """Wait for the job's row, and write a success if the fence lets it through."""
-    leases, at = _guarded(settlement, worker, using, now), clock.read(using, now)
-    values, completion = row_values([settlement], at, using), CompletionResult.DONE
-    with by_primary_key(using):
+    leases, at = _lock_fenced_lease(settlement, worker, using, now), clock.read(using, now)
+    values, completion = job_update_values([settlement], at, using), CompletionResult.DONE
+    with force_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # a job without children needs only this UPDATE
             if not leases.update(**values):
                 return CompletionResult.STALE
@@ -27,11 +32,13 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     return completion
 
 
-def _guarded(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
+def _lock_fenced_lease(
+    settlement: Settlement, worker: str, using: str, now: datetime | None
+) -> LeaseQuerySet:
     leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
         # Nothing else could write since this transaction checked the fence, so even an expired lease is safe.
         return leases.held_by(worker, settlement.key.attempt)
     # MySQL's clock is fixed at the start of a statement, so wait for the lock in a separate statement.
-    list(waiting(leases, using=using).values_list("pk"))
-    return fence.held([settlement.job_id], settlement.key.attempt, worker, using=using, now=now)
+    list(lock_rows(leases, using=using).values_list("pk"))
+    return fence.held_leases([settlement.job_id], settlement.key.attempt, worker, using=using, now=now)

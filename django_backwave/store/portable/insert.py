@@ -18,7 +18,7 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
         for field in Job._meta.concrete_fields
         if not field.null
     }
-    insert_columns(Job, defaults | work.columns(jobs, at), using)
+    insert_columns(Job, defaults | work.enqueue_columns(jobs, at), using)
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:

@@ -12,34 +12,34 @@ from django.db.models import Q
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
-from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
+from django_backwave.core.limits import Grant, LaneHead, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
-from django_backwave.models.readable import require
-from django_backwave.store.common.claim_types import ClaimRequest, Started
+from django_backwave.models.readable import require_readable
+from django_backwave.store.common.claim_types import ClaimRequest, StartedGrants
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.database.compiled import Statement, compile_select
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import NOBODY, skip_locked, writing
+from django_backwave.store.database.locking import UNUSED_ID, skip_locked, write_transaction
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
+from django_backwave.store.portable.claim import SELECTED_COLUMNS, Candidate, lease_jobs
 
 #: How many lanes one statement reads the first jobs of.
-HEADS = 200
+LANES_PER_QUERY = 200
 
 #: How many locked jobs of a lane a start may skip.
-PASSED = 50
+MAX_LOCKED_SKIPS = 50
 
 
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
     """Return the lanes of a queue's next ``size`` jobs in descending order, and whether more may follow."""
     jobs = waiting_jobs(using).filter(Q(lane__lt=below) if below else Q(), queue=queue, lane__gt="")
     lanes = list(jobs.order_by("-lane").values_list("lane", flat=True)[:size])
-    require(all(isinstance(lane, str) for lane in lanes))
+    require_readable(all(isinstance(lane, str) for lane in lanes))
     return list(dict.fromkeys(filter(None, lanes))), len(lanes) == size
 
 
@@ -50,13 +50,13 @@ def read_heads(
     *,
     using: str,
     now: datetime | None,
-) -> list[Head]:
+) -> list[LaneHead]:
     """Return the next job of each lane that has one."""
     counts, at = dict.fromkeys(lanes, 1), clock.read(using, now)
-    return list(starmap(_head, _first_jobs("lane, id, name, due_at", queue, counts, at, using)))
+    return list(starmap(_parse_head, _read_first_jobs("lane, id, name, due_at", queue, counts, at, using)))
 
 
-def _first_jobs(
+def _read_first_jobs(
     columns: str, queue: str, counts: Mapping[str, int], at: datetime, using: str
 ) -> Iterator[tuple[Any, ...]]:
     """Yield columns of each lane's first jobs. This is raw SQL, as the ORM can't UNION slices on SQLite."""
@@ -68,39 +68,41 @@ def _first_jobs(
            AND (expires_at IS NULL OR expires_at > %s)
          ORDER BY priority DESC, due_at, id LIMIT {{:d}}) head"""
     with connection.cursor() as cursor:
-        for batch in batched(counts, HEADS):
+        for batch in batched(counts, LANES_PER_QUERY):
             values = [value for lane in batch for value in (queue, lane, instant, instant)]
             cursor.execute(" UNION ALL ".join(first.format(counts[lane]) for lane in batch), values)
             yield from cursor.fetchall()
 
 
-def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
-    require(isinstance(name, str))
-    return Head(lane, UUID(str(job_id)), name, datetime.fromisoformat(str(due_at)).replace(tzinfo=UTC))
+def _parse_head(lane: str, job_id: object, name: str, due_at: object) -> LaneHead:
+    require_readable(isinstance(name, str))
+    return LaneHead(lane, UUID(str(job_id)), name, datetime.fromisoformat(str(due_at)).replace(tzinfo=UTC))
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
     """Read the ``Limit`` rows with these keys, and their ``Place`` rows."""
     rows = {
         key: LimitRow(key, to_utc(at), until and to_utc(until), *rest)
-        for key, at, until, *rest in _limits(keys, using=using)
+        for key, at, until, *rest in _select_limits(keys, using=using)
     }
     places = [
         PlaceRow(gate, number, fence, state == RUNNING)
-        for gate, number, fence, state in _places(keys, using=using)
+        for gate, number, fence, state in _select_places(keys, using=using)
     ]
     return LimitSnapshot(clock.read(using, now), rows, places)
 
 
-@compiled.once
-def _limits(keys: Collection[str], *, using: str) -> Statement:
-    return selecting(Limit.objects.using(using).readable().filter(pk__in=keys).values_list(*LimitRow._fields))
+@compiled.cached_statement
+def _select_limits(keys: Collection[str], *, using: str) -> Statement:
+    return compile_select(
+        Limit.objects.using(using).readable().filter(pk__in=keys).values_list(*LimitRow._fields)
+    )
 
 
-@compiled.once
-def _places(gates: Collection[str], *, using: str) -> Statement:
+@compiled.cached_statement
+def _select_places(gates: Collection[str], *, using: str) -> Statement:
     places = Place.objects.using(using).readable().filter(gate__in=gates)
-    return selecting(places.values_list("gate", "number", "fence", Place.holder_state()))
+    return compile_select(places.values_list("gate", "number", "fence", Place.holder_state()))
 
 
 def start(
@@ -111,12 +113,12 @@ def start(
     worker: str,
     using: str,
     now: datetime | None,
-) -> Started:
+) -> StartedGrants:
     """Start a job for each grant that is still valid. Ignores ``start_after``, a hint for PostgreSQL."""
-    with writing(using):
-        won = _still_valid(grants, using)
+    with write_transaction(using):
+        won = _lock_valid_grants(grants, using)
         at = clock.read(using, now)
-        heads = _lock_first(request, Counter(each.lane for each in won), at, using)
+        heads = _lock_first_jobs(request, Counter(each.lane for each in won), at, using)
         picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in won]
         claimed = lease_jobs(
             waiting_jobs(using), filter(None, picked), worker=worker, lease=request.lease, at=at, using=using
@@ -127,16 +129,16 @@ def start(
             (grant, jobs.get(pick.job.job_id) if pick else None)
             for grant, pick in zip(won, picked, strict=True)
         ]
-        _spend([(grant, job) for grant, job in started if job], at, using)
+        _consume_grants([(grant, job) for grant, job in started if job], at, using)
     return started
 
 
-def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
+def _lock_valid_grants(grants: Sequence[Grant], using: str) -> list[Grant]:
     """Lock the grants' rate limits and places. Return the grants whose rows are now locked and unchanged."""
     paces = {gate.row.key for each in grants for gate in each.paces}
-    takes = dict(_lock(paces, model=Limit, column="takes", using=using))
+    takes = dict(_lock_and_read_column(paces, model=Limit, column="takes", using=using))
     places = [place.id for each in grants for place in each.places]
-    fences = dict(_lock(places, model=Place, column="fence", using=using))
+    fences = dict(_lock_and_read_column(places, model=Place, column="fence", using=using))
     return [
         grant
         for grant in grants
@@ -145,54 +147,59 @@ def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
     ]
 
 
-@compiled.once
-def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, using: str) -> Statement:
+@compiled.cached_statement
+def _lock_and_read_column(
+    keys: Collection[str], *, model: type[Limit | Place], column: str, using: str
+) -> Statement:
     rows = model._base_manager.using(using).filter(pk__in=keys)
-    return selecting(skip_locked(rows, using=using).values_list("pk", column))
+    return compile_select(skip_locked(rows, using=using).values_list("pk", column))
 
 
-def _lock_first(
+def _lock_first_jobs(
     request: ClaimRequest, counts: Mapping[str, int], at: datetime, using: str
-) -> dict[str, list[Pick]]:
+) -> dict[str, list[Candidate]]:
     """Lock each lane's first unlocked jobs by primary key, because a sort on MySQL locks all it reads."""
-    first, mine = _first_ids(request.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
+    first, mine = (
+        _read_first_ids(request.queue, counts, at, using),
+        {lane: list[Candidate]() for lane in counts},
+    )
 
     def in_order(lane: str) -> Iterator[UUID]:
         yield from first[lane]
         if len(first[lane]) == counts[lane]:  # some could not be locked, and the lane may have more
-            further = _first_ids(request.queue, {lane: counts[lane] + PASSED}, at, using)[lane]
+            further = _read_first_ids(request.queue, {lane: counts[lane] + MAX_LOCKED_SKIPS}, at, using)[lane]
             yield from (job_id for job_id in further if job_id not in first[lane])
 
     untried = {lane: in_order(lane) for lane in counts}
     while tried := {
         job_id: lane for lane in counts for job_id in islice(untried[lane], counts[lane] - len(mine[lane]))
     }:
-        rows = _lock_jobs([*tried, NOBODY], request.queue, request.skip_names, at, using=using)
-        free = {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
+        rows = _lock_jobs([*tried, UNUSED_ID], request.queue, request.skip_names, at, using=using)
+        free = {pick.job.job_id: pick for pick in (Candidate.from_row(row, at) for row in rows)}
         for job_id, lane in tried.items():
             if job_id in free and free[job_id].job.lane == lane:
                 mine[lane].append(free[job_id])
     return mine
 
 
-def _first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[UUID]]:
+def _read_first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[UUID]]:
     """Return the ids of each lane's first jobs, in order."""
     ids = {lane: list[UUID]() for lane in counts}
-    for lane, job_id in _first_jobs("lane, id", queue, counts, at, using):
+    for lane, job_id in _read_first_jobs("lane, id", queue, counts, at, using):
         ids[lane].append(UUID(str(job_id)))
     return ids
 
 
-@compiled.once
+@compiled.cached_statement
 def _lock_jobs(
     ids: Collection[UUID], queue: str, skip_names: Collection[str], at: datetime, *, using: str
 ) -> Statement:
     jobs = waiting_jobs(using).filter(pk__in=ids, queue=queue, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
     jobs = jobs.filter(Q(expires_at=None) | Q(expires_at__gt=at)).exclude(name__in=skip_names)
-    return selecting(skip_locked(jobs, using=using).values_list(*SELECTED))
+    return compile_select(skip_locked(jobs, using=using).values_list(*SELECTED_COLUMNS))
 
 
-def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
+def _consume_grants(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
     """Assign the granted places to the started jobs, and count the starts against the rate limits."""
     places = [
         Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fencing_number or 0)

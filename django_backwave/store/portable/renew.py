@@ -14,7 +14,7 @@ from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.expressions import ValueByKey
-from django_backwave.store.database.locking import skip_locked, writing
+from django_backwave.store.database.locking import skip_locked, write_transaction
 
 
 def renew(
@@ -29,7 +29,7 @@ def renew(
 ) -> dict[AttemptKey, bool]:
     """Return the renewed attempts, each with whether its cancel was requested."""
     renewals: dict[AttemptKey, bool] = {}
-    with writing(using):
+    with write_transaction(using):
         leases = Lease.objects.using(using).of([key.job_id for key in held]).order_by("pk")
         rows = skip_locked(leases, using=using).values_list(
             "pk", "attempt", "lease_seconds", "cancel_requested_at"
@@ -42,7 +42,7 @@ def renew(
             groups[key.attempt, seconds, progress.get(key), causes.get(key)].append(key)
         at = clock.read(using, now)
         for (_, seconds, text, cause), keys in groups.items():
-            ends = clock.after(at, seconds)
+            ends = clock.add_seconds(at, seconds)
             renewing = partial(
                 _renew_rows, held, ends=ends, progress=text, cause=cause, worker=worker, using=using, now=now
             )
@@ -75,4 +75,4 @@ def _renew_rows(
     if cause is not None:
         values["cause"] = cause
     job_ids = [key.job_id for key in keys]
-    return fence.held(job_ids, keys[0].attempt, worker, using=using, now=now).update(**values)
+    return fence.held_leases(job_ids, keys[0].attempt, worker, using=using, now=now).update(**values)

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.models.fields import by_instant
-from django_backwave.models.readable import require
+from django_backwave.models.fields import timestamp_order
+from django_backwave.models.readable import require_readable
 from django_backwave.store.common.claim_types import ScanResult
-from django_backwave.store.common.pending_jobs import priorities, ready_jobs, ready_queues
+from django_backwave.store.common.pending_jobs import ready_jobs, ready_priorities, ready_queues
 from django_backwave.store.database import clock
 
 
@@ -15,15 +15,17 @@ def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> S
     """Return the seconds until each queue's earliest job is due. Reads the clock only if there are jobs."""
     due: dict[str, float] = {}
     for queue in ready_queues(queues, using):
-        if firsts := [at for level in priorities(queue, using) for at in _first(queue, level, using)]:
+        if firsts := [
+            at for level in ready_priorities(queue, using) for at in _earliest_due_time(queue, level, using)
+        ]:
             now = clock.read(using, now)
             due[queue] = (to_utc(min(firsts)) - now).total_seconds()
     return ScanResult(due)
 
 
-def _first(queue: str, priority: int, using: str) -> list[datetime]:
+def _earliest_due_time(queue: str, priority: int, using: str) -> list[datetime]:
     """Return the earliest due time of a queue and a priority, in a list that is empty if no job is left."""
-    track = ready_jobs(using).filter(queue=queue, priority=priority).order_by(by_instant("due_at"))
+    track = ready_jobs(using).filter(queue=queue, priority=priority).order_by(timestamp_order("due_at"))
     first = list(track.values_list("due_at", flat=True)[:1])
-    require(None not in first)
+    require_readable(None not in first)
     return first

@@ -5,19 +5,19 @@ from collections.abc import Callable, Hashable, Sequence
 from datetime import datetime
 from functools import partial
 
-from django_backwave.core.outcome import under_cancel
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.outcome import apply_cancel_request
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store import fence
-from django_backwave.store.common.settlements import Settlement, row_values, write_history
+from django_backwave.store.common.settlements import Settlement, job_update_values, write_history
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import skip_locked, writing
+from django_backwave.store.database.locking import skip_locked, write_transaction
 
 #: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
-SHORT_OUTPUT = 4000
+MAX_GROUPED_OUTPUT_CHARS = 4000
 
 
 def settle(
@@ -27,7 +27,7 @@ def settle(
     worker: str,
     using: str,
     now: datetime | None,
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Write the settlements that pass the fence, and return verdicts only for the written ones.
 
     Skips locked rows. Also skips jobs that have children, unless ``with_parents`` is set.
@@ -36,11 +36,14 @@ def settle(
         _write_groups, settlements, with_parents=with_parents, worker=worker, using=using, now=now
     )
     try:
-        matched = write(group_key=_same_values)
+        matched = write(group_key=_update_group_key)
     except _TornGroup:
         matched = write(group_key=lambda each: each.key)  # the first try was rolled back: one UPDATE per job
     cancelled = JobState.CANCELLED
-    return {s.key: Verdict.CANCELLED if s.decision.state is cancelled else Verdict.APPLIED for s in matched}
+    return {
+        s.key: SettleVerdict.CANCELLED if s.decision.state is cancelled else SettleVerdict.APPLIED
+        for s in matched
+    }
 
 
 class _TornGroup(Exception):
@@ -58,14 +61,14 @@ def _write_groups(
 ) -> list[Settlement]:
     groups: defaultdict[Hashable, list[Settlement]] = defaultdict(list)
     matched: list[Settlement] = []
-    with writing(using):
-        for settlement in _lock_free(settlements, with_parents, using):
+    with write_transaction(using):
+        for settlement in _lock_skipping_locked(settlements, with_parents, using):
             groups[group_key(settlement)].append(settlement)
         at = clock.read(using, now)
         for group in groups.values():
             attempt = group[0].key.attempt
-            leases = fence.held([each.job_id for each in group], attempt, worker, using=using, now=now)
-            count = leases.update(**row_values(group, at, using))
+            leases = fence.held_leases([each.job_id for each in group], attempt, worker, using=using, now=now)
+            count = leases.update(**job_update_values(group, at, using))
             if 0 < count < len(group):
                 raise _TornGroup
             matched += group if count else []
@@ -74,27 +77,33 @@ def _write_groups(
     return matched
 
 
-def _lock_free(settlements: Sequence[Settlement], with_parents: bool, using: str) -> list[Settlement]:
+def _lock_skipping_locked(
+    settlements: Sequence[Settlement], with_parents: bool, using: str
+) -> list[Settlement]:
     """Lock the rows that nobody else has locked, and return their settlements, with any cancel applied."""
     leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
     rows = skip_locked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
     cancels = {pk: asked for pk, asked, latching in rows if with_parents or latching is None}
     return [
-        each if cancels[each.job_id] is None else _under_cancel(each)
+        each if cancels[each.job_id] is None else _apply_cancel_request(each)
         for each in settlements
         if each.job_id in cancels
     ]
 
 
-def _same_values(settlement: Settlement) -> Hashable:
+def _update_group_key(settlement: Settlement) -> Hashable:
     """Return a key that is equal for settlements that can share one UPDATE of the jobs' rows."""
-    output = settlement.decision.output if len(settlement.decision.output or "") > SHORT_OUTPUT else None
+    output = (
+        settlement.decision.output
+        if len(settlement.decision.output or "") > MAX_GROUPED_OUTPUT_CHARS
+        else None
+    )
     decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
     return (settlement.key.attempt, settlement.unstarted, settlement.progress, decision)
 
 
-def _under_cancel(settlement: Settlement) -> Settlement:
-    decision = under_cancel(settlement.decision)
+def _apply_cancel_request(settlement: Settlement) -> Settlement:
+    decision = apply_cancel_request(settlement.decision)
     if decision.state is JobState.CANCELLED:  # the attempt then counts as cancelled, and not as a failure
         decision = decision._replace(
             outcome=AttemptOutcome.CANCELLED, failures=settlement.report.job.failures

@@ -19,15 +19,15 @@ def uuids(values: Iterable[UUID]) -> str:
 
 def numbers(values: Iterable[float | None]) -> str:
     """Return an array of numbers or NULLs, exact to the last bit."""
-    return _array(list(values), repr)
+    return _format_array(list(values), repr)
 
 
-def flags(values: Iterable[bool]) -> str:
+def booleans(values: Iterable[bool]) -> str:
     """Return an array of booleans."""
-    return _array(list(values), lambda value: "t" if value else "f")
+    return _format_array(list(values), lambda value: "t" if value else "f")
 
 
-def instants(values: Iterable[datetime | None]) -> str:
+def timestamps(values: Iterable[datetime | None]) -> str:
     """Return an array of aware datetimes or NULLs."""
     texts: list[str] = []
     last, text = None, "NULL"
@@ -38,12 +38,12 @@ def instants(values: Iterable[datetime | None]) -> str:
     return "{" + ",".join(texts) + "}"
 
 
-def texts(values: Iterable[str | None]) -> str:
+def strings(values: Iterable[str | None]) -> str:
     """Return an array of strings or NULLs."""
-    return _array(list(values), _text)
+    return _format_array(list(values), _quote_string)
 
 
-def _array[T](values: list[T | None], element: Callable[[T], str]) -> str:
+def _format_array[T](values: list[T | None], element: Callable[[T], str]) -> str:
     first = values[0] if values else None
     # Most columns repeat one value, so format it once. Zero is excluded, because 0.0 equals -0.0.
     if first != 0 and values.count(first) == len(values):
@@ -51,11 +51,11 @@ def _array[T](values: list[T | None], element: Callable[[T], str]) -> str:
     return "{" + ",".join(["NULL" if value is None else element(value) for value in values]) + "}"
 
 
-def _text(value: str) -> str:
+def _quote_string(value: str) -> str:
     escaped = value.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
 
-def type_of(field: Any, using: str) -> str:
+def column_type(field: Any, using: str) -> str:
     """Return a column's type without its length, because a cast to that length would truncate silently."""
     return str(field.db_type(connections[using])).partition("(")[0]

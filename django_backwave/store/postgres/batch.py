@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.common.end_columns import ExpiredJob
-from django_backwave.store.common.settlements import Settlement, trim
+from django_backwave.store.common.settlements import Settlement, trim_history
 from django_backwave.store.postgres import plan_cache
-from django_backwave.store.postgres.claim import Aware, claim_part, claimed_of
+from django_backwave.store.postgres.claim import AwareDatetimeCache, claim_part, parse_claimed_row
 from django_backwave.store.postgres.settle import settle_part
-from django_backwave.store.postgres.statement_parts import NUMBER, TEXT
+from django_backwave.store.postgres.statement_parts import SUMMARY_NUMBER_INDEX, SUMMARY_TEXT_INDEX
 
 
 def settle_and_claim(
@@ -28,7 +28,7 @@ def settle_and_claim(
     worker: str,
     using: str,
     now: datetime | None,
-) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
     """Write the settlements that pass the fence, and claim the requested jobs, in one statement."""
     parts = [settle_part(settlements, using, now, with_parents=with_parents)] if settlements else []
     parts += [claim_part(request, using, now)] if request else []
@@ -38,8 +38,8 @@ def settle_and_claim(
     for part in parts:
         values |= part.values
     what = "_and_".join(part.what for part in parts)
-    verdicts, result = _read_rows(plan_cache.fetch(what, sql, values, using=using), settlements)
-    trim(settlements, verdicts, using=using)
+    verdicts, result = _parse_rows(plan_cache.fetch(what, sql, values, using=using), settlements)
+    trim_history(settlements, verdicts, using=using)
     return verdicts, result
 
 
@@ -55,16 +55,16 @@ def settle(
     worker: str,
     using: str,
     now: datetime | None,
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Settle without a claim."""
     return settle_and_claim(
         settlements, None, with_parents=with_parents, worker=worker, using=using, now=now
     )[0]
 
 
-def _read_rows(
+def _parse_rows(
     rows: list[tuple[Any, ...]], settlements: Sequence[Settlement]
-) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
     """Parse the statement's rows. A job's row starts with an "expired" flag, the job's id and its name.
 
     A row without an id is a summary row. The settle's summary holds the string for ``_parse_verdicts``, and
@@ -73,24 +73,24 @@ def _read_rows(
     jobs: list[Claimed] = []
     expired: list[ExpiredJob] = []
     moved_to_lanes: list[tuple[str, str]] = []
-    settled, skipped, aware = "", 0, Aware()
+    settled, skipped, aware = "", 0, AwareDatetimeCache()
     for row in rows:
         if row[1] is None:
-            settled, skipped = row[TEXT] or settled, row[NUMBER] or skipped
+            settled, skipped = row[SUMMARY_TEXT_INDEX] or settled, row[SUMMARY_NUMBER_INDEX] or skipped
         elif row[0]:
             expired.append(ExpiredJob(row[1], row[2]))
-        elif (job := claimed_of(row, aware)).lane is None:
+        elif (job := parse_claimed_row(row, aware)).lane is None:
             jobs.append(job)
         else:
             moved_to_lanes.append((job.queue, job.lane))
-    return _verdicts(settled, settlements), ClaimResult(
+    return _parse_verdicts(settled, settlements), ClaimResult(
         jobs, expired, skipped, moved_to_lanes=tuple(moved_to_lanes)
     )
 
 
-def _verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, Verdict]:
+def _parse_verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, SettleVerdict]:
     """Parse the batch positions of the written settlements. They count from 1; negative means cancelled."""
     return {
-        settlements[abs(position) - 1].key: Verdict.APPLIED if position > 0 else Verdict.CANCELLED
+        settlements[abs(position) - 1].key: SettleVerdict.APPLIED if position > 0 else SettleVerdict.CANCELLED
         for position in map(int, settled.split())
     }

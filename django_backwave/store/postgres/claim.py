@@ -9,17 +9,17 @@ from django.db import connections
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.states import CANCELLED, READY, RUNNING, WAITING
-from django_backwave.core.work import CLAIMED, Claimed
+from django_backwave.core.work import CLAIMED_COLUMNS, Claimed
 from django_backwave.models import Job, fields
 from django_backwave.store.common import end_columns
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.common.paused_names import Windows
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.statement_parts import Part, summary
+from django_backwave.store.postgres.statement_parts import StatementPart, summary_row_sql
 
 
-def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
+def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> StatementPart:
     """Return the part of a statement that claims the requested jobs."""
     values: dict[str, Any] = {
         "queue": request.queue,
@@ -35,31 +35,31 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
     elif request.start_after:
         values |= {
             "past_priorities": arrays.numbers(position.priority for position in request.start_after),
-            "past_at": arrays.instants(position.due_at for position in request.start_after),
+            "past_at": arrays.timestamps(position.due_at for position in request.start_after),
             "past_ids": arrays.uuids(position.job_id for position in request.start_after),
         }
     if request.more_queues:
-        values["queues"] = arrays.texts(request.queues)
+        values["queues"] = arrays.strings(request.queues)
     prefetches = request.limit > request.slots
     tables = _claim_sql(
         connections[using].ops.quote_name(Job._meta.db_table),
-        clock.moment_sql(now),
-        clock.statement_sql(now),
+        clock.shared_time_sql(now),
+        clock.statement_time_sql(now),
         windowed=request.windows is not None,
         hinted=request.windows is None and bool(request.start_after),
         many=bool(request.more_queues),
         prefetches=prefetches,
-        notifies=notify.enabled(),
+        notifies=notify.is_enabled(),
     )
     select = " SELECT * FROM claimed"
     if prefetches:
         skipped = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
-        select += " UNION ALL" + summary(using, number=skipped)
-    return Part("claim", tables, select, values)
+        select += " UNION ALL" + summary_row_sql(using, number=skipped)
+    return StatementPart("claim", tables, select, values)
 
 
 #: The distinct priorities of a queue's ready jobs, highest first, with one index lookup each.
-_LEVELS = f"""level(priority) AS (
+_PRIORITIES_OF_QUEUE = f"""level(priority) AS (
             (SELECT j.priority FROM {{table}} j
               WHERE j.state = {READY} AND j.queue = %(queue)s
               ORDER BY j.priority DESC LIMIT 1)
@@ -72,7 +72,7 @@ _LEVELS = f"""level(priority) AS (
 
 
 #: The priorities of several queues, queue by queue. All are listed, as the due jobs may have the lowest one.
-_LEVELS_OF_MANY = f"""level AS MATERIALIZED (
+_PRIORITIES_OF_QUEUES = f"""level AS MATERIALIZED (
             SELECT given.queue, track.priority
               FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
                 WITH RECURSIVE step(priority) AS (
@@ -90,18 +90,18 @@ _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
 
 #: Joins the request's ``start_after``, which the SQL calls ``past``. While an old snapshot is open, jobs that
 #: were claimed long ago stay in the index, and without this hint each claim would scan all of them.
-_PAST = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
+_JOIN_START_AFTER = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
                              %(past_ids)s::uuid[]) AS past(priority, due_at, id)
                     ON past.priority = level.priority{and_queue}"""
 
 
-_BEYOND = """
+_AFTER_HINT = """
                    AND (j.due_at, j.id) > (COALESCE(past.due_at, '-infinity'),
                                            COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
 
 
 #: The jobs that may be claimed before a slot is free: ``Claimed.may_prefetch`` in SQL.
-_PREFETCH = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
+_MAY_PREFETCH = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 
 
 @cache
@@ -124,15 +124,21 @@ def _claim_sql(
     #   may_wait  it may be prefetched
     # Without MATERIALIZED, the planner may run the LIMIT again and claim too many jobs. There is no sort
     # above the LATERAL, because a sort would lock `limit` rows per priority and hide them from other workers.
-    levels = _WINDOWS if windowed else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
+    levels = (
+        _WINDOWS
+        if windowed
+        else (_PRIORITIES_OF_QUEUES if many else _PRIORITIES_OF_QUEUE).format(table=table)
+    )
     queue = "level.queue" if many else "%(queue)s"
-    behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
-    after_hint = _BEYOND if hinted else ""
+    behind = (
+        _JOIN_START_AFTER.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
+    )
+    after_hint = _AFTER_HINT if hinted else ""
     condition = _IN_WINDOW if windowed else after_hint
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
               FROM level{behind} CROSS JOIN LATERAL (
-                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_PREFETCH} AS may_wait,
+                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_PREFETCH} AS may_wait,
                        j.lane IS NOT NULL AS lined
                   FROM {table} j
                  WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority
@@ -140,7 +146,7 @@ def _claim_sql(
                  ORDER BY j.due_at, j.id LIMIT %(limit)s
                    FOR NO KEY UPDATE SKIP LOCKED) due
              LIMIT %(limit)s
-        ){_CHOSEN if prefetches else ""}, claimed AS (
+        ){_LIMIT_TO_FREE_SLOTS if prefetches else ""}, claimed AS (
         UPDATE {table} j
            SET state = CASE WHEN pick.late THEN {CANCELLED} WHEN pick.unrun THEN {WAITING} ELSE {RUNNING} END,
                attempt = CASE WHEN pick.unrun THEN j.attempt ELSE j.attempt + 1 END,
@@ -150,27 +156,27 @@ def _claim_sql(
                started_at = CASE WHEN pick.unrun THEN j.started_at END,
                progress = CASE WHEN pick.unrun THEN j.progress END,
                lease_expires_at = CASE WHEN NOT pick.unrun THEN
-                   {moment} + make_interval(secs => {clock.LEASE}) END,
+                   {moment} + make_interval(secs => {clock.LEASE_SECONDS_SQL}) END,
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
-               {end_columns.following_sql("pick.late", notifies=notifies)}
+               {end_columns.dependent_columns_sql("pick.late", notifies=notifies)}
           FROM {"chosen" if prefetches else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
-        RETURNING pick.late, {returned(moment)})"""
+        RETURNING pick.late, {returning_columns_sql(moment)})"""
 
 
-def returned(moment: str) -> str:
+def returning_columns_sql(moment: str) -> str:
     """Return the RETURNING columns for ``parse_claimed_row``. The caller adds one column before them."""
-    return f"""{", ".join(f'j."{name}"' for name in CLAIMED)},
-               ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
-               ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
+    return f"""{", ".join(f'j."{name}"' for name in CLAIMED_COLUMNS)},
+               ({fields.safe_timestamp_sql("j.due_at")}) AT TIME ZONE 'UTC',
+               ({fields.safe_timestamp_sql("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
-               extract(epoch FROM {moment} - {fields.readable("j.unroutable_since")})::float8,
-               extract(epoch FROM {fields.readable("j.expires_at")} - {moment})::float8,
-               {_PREFETCH}"""
+               extract(epoch FROM {moment} - {fields.safe_timestamp_sql("j.unroutable_since")})::float8,
+               extract(epoch FROM {fields.safe_timestamp_sql("j.expires_at")} - {moment})::float8,
+               {_MAY_PREFETCH}"""
 
 
-class Aware(dict["datetime", "datetime"]):
+class AwareDatetimeCache(dict["datetime", "datetime"]):
     """Maps naive UTC datetimes to aware ones. It caches them, because a batch repeats the same few values."""
 
     def __missing__(self, at: datetime) -> datetime:
@@ -178,7 +184,7 @@ class Aware(dict["datetime", "datetime"]):
         return aware
 
 
-def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
+def parse_claimed_row(row: tuple[Any, ...], aware: AwareDatetimeCache) -> Claimed:
     """Build a claimed job from a result row. The row's first column is ignored."""
     due, enqueued, claimed, unroutable_for, expires_in, may_prefetch = row[-6:]
     return Claimed._make(
@@ -200,7 +206,7 @@ def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
 
 #: Keeps at most one job per free slot among the jobs that can't be prefetched. The rest stay READY, and their
 #: locks end with the transaction.
-_CHOSEN = """, chosen AS (
+_LIMIT_TO_FREE_SLOTS = """, chosen AS (
             SELECT id, late, unrun FROM (
                 SELECT id, late, unrun, may_wait, count(*) FILTER (WHERE NOT (unrun OR may_wait))
                        OVER (ROWS UNBOUNDED PRECEDING) AS nth

@@ -9,14 +9,14 @@ from django_backwave.core.states import SUCCEEDED
 from django_backwave.models import Attempt, Job
 from django_backwave.store import fence
 from django_backwave.store.common import end_columns
-from django_backwave.store.common.settlements import CompletionResult, Settlement, trim
+from django_backwave.store.common.settlements import CompletionResult, Settlement, trim_history
 from django_backwave.store.common.tags import insert_tags
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.postgres import plan_cache
 
 #: How long the fenced UPDATE waits if the job's row is locked.
-LOCK_WAIT = 10_000
+LOCK_WAIT_MILLISECONDS = 10_000
 
 
 def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
@@ -25,9 +25,9 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
         now = clock.read(using, now)
     quote = connections[using].ops.quote_name
     tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
-    sql = _complete_sql(*tables, clock.instant_sql(now), notifies=notify.enabled())
+    sql = _complete_sql(*tables, clock.current_time_sql(now), notifies=notify.is_enabled())
     # A constraint that fails here counts as the handler's failure. At COMMIT the outcome would be in doubt.
-    checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT:d}"]
+    checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT_MILLISECONDS:d}"]
     values = {
         "id": settlement.job_id,
         "attempt": settlement.key.attempt,
@@ -41,14 +41,14 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
         "started_at": settlement.started_at,
         **end_columns.PARAMETERS,
     }
-    row = plan_cache.last_row("complete", checks, sql, values, using=using)
+    row = plan_cache.fetch_row_after_commands("complete", checks, sql, values, using=using)
     if row is None:
         return CompletionResult.STALE
     failpoint("complete: row written")
     failpoint("complete: history written")
     insert_tags({settlement.job_id: settlement.tags}, using=using)
     failpoint("complete: tags written")
-    trim([settlement], [settlement.key], using=using)
+    trim_history([settlement], [settlement.key], using=using)
     return CompletionResult.HAS_CHILDREN if row[0] else CompletionResult.DONE
 
 
@@ -61,7 +61,7 @@ def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> 
                    worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
                    started_at = COALESCE(%(started_at)s, j.started_at),
                    progress = COALESCE(%(progress)s, j.progress),
-                   {end_columns.following_sql("true", notifies=notifies)}
+                   {end_columns.dependent_columns_sql("true", notifies=notifies)}
               FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
              WHERE {fence.GUARD.format(instant=instant)}
             RETURNING j.id, j.attempt, j.unstarted, j.finished_at, j.latching

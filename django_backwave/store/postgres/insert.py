@@ -21,18 +21,18 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     """
     connection = connections[using]
     quoted = connection.ops.quote_name
-    given = work.columns(jobs, at)
+    given = work.enqueue_columns(jobs, at)
     selected: dict[str, str] = {}
     same: list[Any] = []
     differing: dict[str, str] = {}
     texts: list[str] = []
     for field in Job._meta.concrete_fields:
-        column, kind = quoted(str(field.column)), arrays.type_of(field, using)
+        column, kind = quoted(str(field.column)), arrays.column_type(field, using)
         values = given.get(field.attname) or [field.get_default()]
         if field.primary_key or values.count(values[0]) < len(values):
             selected[column] = column
             differing[column] = f"%s::{kind}[]"
-            texts.append(_ARRAYS.get(kind, arrays.numbers)(values))
+            texts.append(_ARRAY_ENCODERS.get(kind, arrays.numbers)(values))
         else:
             selected[column] = f"%s::{kind}"
             same.append(values[0])
@@ -62,14 +62,20 @@ def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_fai
     with connections[using].cursor() as cursor:
         cursor.execute(
             sql,
-            [if_failed, arrays.uuids(children), arrays.uuids(ids), arrays.numbers(ends), arrays.flags(fresh)],
+            [
+                if_failed,
+                arrays.uuids(children),
+                arrays.uuids(ids),
+                arrays.numbers(ends),
+                arrays.booleans(fresh),
+            ],
         )
 
 
 #: The array encoder for each column type. Every other type is encoded as numbers.
-_ARRAYS: dict[str, Callable[[Any], str]] = {
+_ARRAY_ENCODERS: dict[str, Callable[[Any], str]] = {
     "uuid": arrays.uuids,
-    "varchar": arrays.texts,
-    "text": arrays.texts,
-    "timestamp with time zone": arrays.instants,
+    "varchar": arrays.strings,
+    "text": arrays.strings,
+    "timestamp with time zone": arrays.timestamps,
 }

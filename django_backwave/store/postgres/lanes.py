@@ -4,16 +4,16 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache
 
-from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
-from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
+from django_backwave.core.bounds import LAST_ATTEMPT, MAX_COUNTER
+from django_backwave.core.limits import Grant, LaneHead, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
-from django_backwave.models.fields import readable
-from django_backwave.store.common.claim_types import ClaimRequest, Started
+from django_backwave.models.fields import safe_timestamp_sql
+from django_backwave.store.common.claim_types import ClaimRequest, StartedGrants
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plan_cache
-from django_backwave.store.postgres.claim import Aware, claimed_of, returned
+from django_backwave.store.postgres.claim import AwareDatetimeCache, parse_claimed_row, returning_columns_sql
 
 _JOBS, _LIMITS, _PLACES = (f'"{model._meta.db_table}"' for model in (Job, Limit, Place))
 
@@ -45,33 +45,33 @@ def read_heads(
     *,
     using: str,
     now: datetime | None,
-) -> list[Head]:
+) -> list[LaneHead]:
     """Return the next job of each non-empty lane. ``start_after`` has start positions for some lanes."""
-    columns = f"j.id, j.name, ({readable('j.due_at')}) AT TIME ZONE 'UTC'"
-    first = _first_sql(columns, "", "1", clock.statement_sql(now), hinted=bool(start_after))
-    hints = _PAST if start_after else ""
+    columns = f"j.id, j.name, ({safe_timestamp_sql('j.due_at')}) AT TIME ZONE 'UTC'"
+    first = _first_jobs_sql(columns, "", "1", clock.statement_time_sql(now), hinted=bool(start_after))
+    hints = _JOIN_START_AFTER if start_after else ""
     sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {hints}
                CROSS JOIN LATERAL ({first}) head"""
-    values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_hint_values(start_after)}
+    values = {"queue": queue, "lanes": arrays.strings(lanes), "now": now, **_hint_values(start_after)}
     rows = plan_cache.fetch("heads", sql, values, using=using)
-    return [Head(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
+    return [LaneHead(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
-def _first_sql(columns: str, condition: str, limit: str, statement: str, *, hinted: bool) -> str:
+def _first_jobs_sql(columns: str, condition: str, limit: str, statement: str, *, hinted: bool) -> str:
     """Return a SELECT for the first jobs that may start in the lane ``turn.lane``."""
     first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
                    AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
                    {condition} {{}}
                  ORDER BY j.priority DESC, j.due_at, j.id LIMIT {limit}"""
-    either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_FROM_THE_HEAD, _BEYOND))
+    either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_WITHOUT_HINT, _AFTER_HINT))
     return " UNION ALL ".join(either) if hinted else first.format("")
 
 
 def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
     return {
-        "past_lanes": arrays.texts(start_after),
+        "past_lanes": arrays.strings(start_after),
         "past_priorities": arrays.numbers(each.priority for each in start_after.values()),
-        "past_at": arrays.instants(each.due_at for each in start_after.values()),
+        "past_at": arrays.timestamps(each.due_at for each in start_after.values()),
         "past_ids": arrays.uuids(each.job_id for each in start_after.values()),
     }
 
@@ -79,7 +79,10 @@ def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
     """Read the ``Limit`` rows with these keys, and their ``Place`` rows. ``keys`` must not be empty."""
     found = plan_cache.fetch(
-        "gates", _gates_sql(clock.moment_sql(now)), {"keys": arrays.texts(keys), "now": now}, using=using
+        "gates",
+        _gates_sql(clock.shared_time_sql(now)),
+        {"keys": arrays.strings(keys), "now": now},
+        using=using,
     )
     rows, places = {}, list[PlaceRow]()
     for _, key, held, spent_at, until, *rest in found:
@@ -94,7 +97,7 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Limit
 @cache
 def _gates_sql(moment: str) -> str:
     state = f"SELECT j.state FROM {_JOBS} j WHERE j.id = p.job_id AND j.attempt = p.attempt"
-    instants = [f"({readable(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
+    instants = [f"({safe_timestamp_sql(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
     columns = ", ".join([*instants, *(f'"{name}"' for name in LimitRow._fields[3:])])
     return f"""
         SELECT {moment} AT TIME ZONE 'UTC', given.key,
@@ -112,7 +115,7 @@ def start(
     worker: str,
     using: str,
     now: datetime | None,
-) -> Started:
+) -> StartedGrants:
     """Start a job for each grant that is still valid. ``start_after`` has start positions for some lanes."""
     places = [(nth, place) for nth, each in enumerate(grants, 1) for place in each.places]
     paces = [(nth, gate) for nth, each in enumerate(grants, 1) for gate in each.paces]
@@ -122,17 +125,17 @@ def start(
         "now": now,
         "queue": request.queue,
         "lease": request.lease,
-        "without": arrays.texts(request.skip_names),
-        "lanes": arrays.texts(each.lane for each in grants),
+        "without": arrays.strings(request.skip_names),
+        "lanes": arrays.strings(each.lane for each in grants),
         "fences": arrays.numbers(each.fencing_number for each in grants),
         "place_of": arrays.numbers(nth for nth, _ in places),
-        "places": arrays.texts(place.id for _, place in places),
-        "place_gates": arrays.texts(place.gate for _, place in places),
+        "places": arrays.strings(place.id for _, place in places),
+        "place_gates": arrays.strings(place.gate for _, place in places),
         "numbers": arrays.numbers(place.number for _, place in places),
         "seen": arrays.numbers(place.fence for _, place in places),
         "pace_of": arrays.numbers(nth for nth, _ in paces),
-        "paces": arrays.texts(gate.row.key for _, gate in paces),
-        "gates": arrays.texts(gate.row.key for gate in paced),
+        "paces": arrays.strings(gate.row.key for _, gate in paces),
+        "gates": arrays.strings(gate.row.key for gate in paced),
         "takes": arrays.numbers(gate.row.takes for gate in paced),
         "levels": arrays.numbers(gate.level for gate in paced),
         "rates": arrays.numbers(gate.rate for gate in paced),
@@ -140,10 +143,13 @@ def start(
         **_hint_values(start_after),
     }
     sql = _start_sql(
-        clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), hinted=bool(start_after)
+        clock.current_time_sql(now),
+        clock.statement_time_sql(now),
+        paced=bool(paced),
+        hinted=bool(start_after),
     )
-    rows, aware = sorted(plan_cache.fetch("start", sql, values, using=using)), Aware()
-    return [(grants[row[0] - 1], row[2] and claimed_of(row[1:], aware)) for row in rows]
+    rows, aware = sorted(plan_cache.fetch("start", sql, values, using=using)), AwareDatetimeCache()
+    return [(grants[row[0] - 1], row[2] and parse_claimed_row(row[1:], aware)) for row in rows]
 
 
 @cache
@@ -159,65 +165,67 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
     # join would get a plan that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
-    first = _first_sql("j.id", unpaused, limit, statement, hinted=hinted)
+    first = _first_jobs_sql("j.id", unpaused, limit, statement, hinted=hinted)
     return f"""
-        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_PACES if paced else ""}, lost AS MATERIALIZED (
-            SELECT g.nth FROM {_PLACE_OF}
+        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_LOCK_RATE_LIMITS if paced else ""}, lost AS MATERIALIZED (
+            SELECT g.nth FROM {_GRANT_PLACES}
              WHERE (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
                        FOR NO KEY UPDATE SKIP LOCKED) IS NULL
-            {_LOST_PACES if paced else ""}
+            {_LOST_RATE_LIMITS if paced else ""}
         ), won AS MATERIALIZED (
             SELECT g.* FROM unnest(%(lanes)s::varchar[]) WITH ORDINALITY AS g(lane, nth)
              WHERE g.nth <> ALL(ARRAY(SELECT nth FROM lost))
         ), pick AS MATERIALIZED (
             SELECT due.id, turn.grants[due.place] AS nth
               FROM (SELECT lane, array_agg(nth) AS grants FROM won GROUP BY lane) turn
-                   {_PAST if hinted else ""}
+                   {_JOIN_START_AFTER if hinted else ""}
              CROSS JOIN LATERAL unnest(ARRAY({first})) WITH ORDINALITY AS due(id, place)
         ), claimed AS (
             UPDATE {_JOBS} j
                SET state = {RUNNING}, attempt = j.attempt + 1, worker = %(worker)s, started_at = NULL,
                    unstarted = CASE WHEN j.counted_attempt = j.attempt THEN j.unstarted END,
                    counted_attempt = j.attempt + 1,
-                   progress = NULL, lease_expires_at = {_MOMENT} + make_interval(secs => {clock.LEASE})
+                   progress = NULL, lease_expires_at = {_MOMENT} + make_interval(secs => {clock.LEASE_SECONDS_SQL})
               FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
-            RETURNING pick.nth, {returned(_MOMENT)}
+            RETURNING pick.nth, {returning_columns_sql(_MOMENT)}
         ), filled AS (
             INSERT INTO {_PLACES} (id, gate, number, job_id, attempt, fence)
             SELECT g.place, g.gate, g.number, claimed.id, claimed.attempt, (%(fences)s::bigint[])[nth]
-              FROM claimed JOIN {_PLACE_OF} USING (nth)
+              FROM claimed JOIN {_GRANT_PLACES} USING (nth)
                 ON CONFLICT (id) DO UPDATE
                SET job_id = excluded.job_id, attempt = excluded.attempt, fence = excluded.fence
-        ){_SPEND if paced else ""}
+        ){_CONSUME_RATE_LIMITS if paced else ""}
         SELECT won.nth, claimed.* FROM won LEFT JOIN claimed USING (nth)"""
 
 
 _MOMENT = "(SELECT at FROM moment)"
 
 #: The places and the rate limits that each grant needs. A grant gets all of them or none.
-_PLACE_OF = """unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(place_gates)s::varchar[],
+_GRANT_PLACES = """unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(place_gates)s::varchar[],
                %(numbers)s::int[], %(seen)s::bigint[]) AS g(nth, place, gate, number, seen)"""
-_PACE_OF = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"
-_LOST_PACES = f"UNION ALL SELECT g.nth FROM {_PACE_OF} WHERE g.key NOT IN (SELECT key FROM pace)"
+_GRANT_RATE_LIMITS = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"
+_LOST_RATE_LIMITS = (
+    f"UNION ALL SELECT g.nth FROM {_GRANT_RATE_LIMITS} WHERE g.key NOT IN (SELECT key FROM pace)"
+)
 
-_PACES = f""", pace AS MATERIALIZED (
+_LOCK_RATE_LIMITS = f""", pace AS MATERIALIZED (
             SELECT g.* FROM unnest(%(gates)s::varchar[], %(takes)s::bigint[], %(levels)s::float8[],
                    %(rates)s::float8[]) AS g(key, takes, level, rate)
              WHERE (SELECT true FROM {_LIMITS} l WHERE l.key = g.key AND l.takes = g.takes
                        FOR NO KEY UPDATE SKIP LOCKED)
         )"""
 
-_SPEND = f""", spent AS (
-            UPDATE {_LIMITS} l SET takes = mod(l.takes, {LAST_COUNT}) + 1, spent_at = {_MOMENT},
+_CONSUME_RATE_LIMITS = f""", spent AS (
+            UPDATE {_LIMITS} l SET takes = mod(l.takes, {MAX_COUNTER}) + 1, spent_at = {_MOMENT},
                 spent = used.starts + GREATEST(
                    0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
-              FROM pace JOIN (SELECT g.key, count(*) AS starts FROM claimed JOIN {_PACE_OF} USING (nth)
+              FROM pace JOIN (SELECT g.key, count(*) AS starts FROM claimed JOIN {_GRANT_RATE_LIMITS} USING (nth)
                                GROUP BY 1) used USING (key)
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
         )"""
 
 #: Joins each lane to its hint. In the SQL, ``past`` is ``start_after``.
-_PAST = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
+_JOIN_START_AFTER = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
            %(past_at)s::timestamptz[], %(past_ids)s::uuid[]) AS past(lane, priority, at, id) USING (lane)"""
-_FROM_THE_HEAD = "AND past.id IS NULL"
-_BEYOND = "AND j.priority = past.priority AND (j.due_at, j.id) > (past.at, past.id)"
+_WITHOUT_HINT = "AND past.id IS NULL"
+_AFTER_HINT = "AND j.priority = past.priority AND (j.due_at, j.id) > (past.at, past.id)"

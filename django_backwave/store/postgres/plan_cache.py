@@ -22,10 +22,10 @@ from django.db import DatabaseError, connections, transaction
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import sqlstate
 from django_backwave.store.database.open_transactions import needs_commit
-from django_backwave.store.database.transactions import is_pooled
+from django_backwave.store.database.transactions import is_behind_pooler
 
 #: The key in a connection's ``settings_dict`` that allows prepared statements on it.
-KEPT = "BACKWAVE_KEEPS_PLANS"
+KEEPS_PLANS_SETTING = "BACKWAVE_KEEPS_PLANS"
 
 #: Session settings that make plans independent of the current table sizes and parameter values. Our
 #: statements find each row by an index and finish in milliseconds, so JIT compilation would only slow them.
@@ -37,14 +37,14 @@ PLANNER_SETTINGS = {
 }
 
 #: Is sent before each of our prepared statements on a handler's connection.
-NO_SCANS = "SET LOCAL enable_seqscan = off; "
+DISABLE_SEQSCAN_SQL = "SET LOCAL enable_seqscan = off; "
 
 #: Errors that turn preparing off for the connection: an unknown or duplicate name (caused by a pooler), or a
 #: changed result type (caused by a migration).
 _NAME_ERRORS = frozenset({"26000", "42P05"})
 _PLAN_ERRORS = _NAME_ERRORS | {"0A000"}
 
-_BEFORE_PLAN = "backwave_plan"
+_SAVEPOINT_NAME = "backwave_plan"
 
 #: libpq's status of a connection without a transaction.
 _IDLE = 0
@@ -52,10 +52,10 @@ _IDLE = 0
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
 #: The statement names that each connection has prepared, or None if preparing is off for the connection.
-_names: WeakKeyDictionary[Any, set[str] | None] = WeakKeyDictionary()
+_prepared_names: WeakKeyDictionary[Any, set[str] | None] = WeakKeyDictionary()
 
 
-class _Statement(NamedTuple):
+class _PreparedStatement(NamedTuple):
     """A statement's name, its PREPARE and EXECUTE commands, and its parameter names in order."""
 
     name: str
@@ -72,64 +72,68 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
     """
     connection = connections[using]
     # No savepoint is needed outside a transaction, or for its first statement: there is no work to lose.
-    is_own = connection.settings_dict.get(KEPT) and (not connection.in_atomic_block or _is_first(connection))
-    names = _names_of(connection, _has_planner_settings) if is_own else None
+    is_own = connection.settings_dict.get(KEEPS_PLANS_SETTING) and (
+        not connection.in_atomic_block or _is_first_statement(connection)
+    )
+    names = _get_prepared_names(connection, _has_planner_settings) if is_own else None
     safe = transaction.atomic(using=using) if connection.in_atomic_block and not is_own else nullcontext()
     with safe, connection.cursor() as cursor:
-        if names is None or not fills_in_values(cursor):
+        if names is None or not binds_client_side(cursor):
             cursor.execute(sql, values)
         else:
-            _execute(cursor, _statement(what, sql), sql, values, names)
+            _execute_prepared(cursor, _build_prepared_statement(what, sql), sql, values, names)
         rows: list[tuple[Any, ...]] = cursor.fetchall()
         return rows
 
 
-def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
+def execute_write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
     """Run a statement on a handler's connection, and return how many rows it has written.
 
     That session lacks ``PLANNER_SETTINGS``, so each prepared call disables table scans for itself.
     """
-    connection, statement = connections[using], _statement(what, sql, NO_SCANS)
-    names = None if needs_commit(connection) else _names_of(connection, _may_prepare)
+    connection, statement = connections[using], _build_prepared_statement(what, sql, DISABLE_SEQSCAN_SQL)
+    names = None if needs_commit(connection) else _get_prepared_names(connection, _may_prepare)
     with connection.cursor() as cursor:
-        if names is None or not fills_in_values(cursor):
+        if names is None or not binds_client_side(cursor):
             cursor.execute(sql, values)
         else:
-            _execute(cursor, statement, sql, values, names)
+            _execute_prepared(cursor, statement, sql, values, names)
             if cursor.statusmessage == "SET":  # psycopg 3 shows the first result, psycopg2 the last
                 cursor.nextset()
         return int(cursor.rowcount)
 
 
-def last_row(what: str, before: list[str], sql: str, values: Mapping[str, Any], *, using: str) -> Any:
+def fetch_row_after_commands(
+    what: str, before: list[str], sql: str, values: Mapping[str, Any], *, using: str
+) -> Any:
     """In a handler's transaction, run the commands in ``before`` and then ``sql``, and return its first row.
 
     A savepoint is set first, so that the handler's work survives if the prepared statement has disappeared.
     """
-    connection, statement = connections[using], _statement(what, sql, NO_SCANS)
+    connection, statement = connections[using], _build_prepared_statement(what, sql, DISABLE_SEQSCAN_SQL)
     # Under a virtual clock the test's transaction continues afterwards, and must keep its planner settings.
-    names = None if clock.is_virtual() else _names_of(connection, _may_prepare)
+    names = None if clock.is_virtual() else _get_prepared_names(connection, _may_prepare)
     with connection.cursor() as cursor:
-        if names is None or not fills_in_values(cursor):
-            return _row_after(before, sql, values, cursor)
-        before = [*before, f"SAVEPOINT {_BEFORE_PLAN}"]
+        if names is None or not binds_client_side(cursor):
+            return _execute_and_fetch_row(before, sql, values, cursor)
+        before = [*before, f"SAVEPOINT {_SAVEPOINT_NAME}"]
         try:
             if statement.name not in names:
                 cursor.execute("; ".join([*before, statement.prepare]))  # PREPARE survives a rollback
                 names.add(statement.name)
                 before = []
             given = [values[parameter] for parameter in statement.parameters]
-            return _row_after(before, statement.execute, given, cursor)
+            return _execute_and_fetch_row(before, statement.execute, given, cursor)
         except DatabaseError as error:
             if sqlstate(error) not in _NAME_ERRORS:
                 raise
-        _names[connection.connection] = None
-        return _row_after([f"ROLLBACK TO {_BEFORE_PLAN}"], sql, values, cursor)
+        _prepared_names[connection.connection] = None
+        return _execute_and_fetch_row([f"ROLLBACK TO {_SAVEPOINT_NAME}"], sql, values, cursor)
 
 
-def _row_after(commands: list[str], sql: str, values: Any, cursor: Any) -> Any:
+def _execute_and_fetch_row(commands: list[str], sql: str, values: Any, cursor: Any) -> Any:
     """Run commands that return nothing, then a statement, and return its row."""
-    if fills_in_values(cursor):
+    if binds_client_side(cursor):
         cursor.execute("; ".join([*commands, sql]), values)
         while cursor.description is None and cursor.nextset():
             pass
@@ -140,7 +144,7 @@ def _row_after(commands: list[str], sql: str, values: Any, cursor: Any) -> Any:
     return cursor.fetchone()
 
 
-def fills_in_values(cursor: Any) -> bool:
+def binds_client_side(cursor: Any) -> bool:
     """Whether Django's cursor writes the values into the SQL, as every cursor of psycopg2 does.
 
     Only such a cursor can send several commands together, or an EXECUTE. The server can't bind their values.
@@ -150,24 +154,24 @@ def fills_in_values(cursor: Any) -> bool:
 
 def _may_prepare(connection: Any) -> bool:
     refused = connection.settings_dict["OPTIONS"].get("prepare_threshold", 0) is None
-    return not (refused or is_pooled(connection))
+    return not (refused or is_behind_pooler(connection))
 
 
-def _is_first(connection: Any) -> bool:
+def _is_first_statement(connection: Any) -> bool:
     """Whether the open block has sent nothing yet: the driver sends BEGIN with the first statement."""
     return connection.connection is not None and connection.connection.info.transaction_status == _IDLE
 
 
-def _names_of(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] | None:
+def _get_prepared_names(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] | None:
     if connection.connection is None:
         connection.ensure_connection()
     raw = connection.connection
-    if raw not in _names:
-        _names[raw] = set() if keeps_plans(connection) else None
-    return _names[raw]
+    if raw not in _prepared_names:
+        _prepared_names[raw] = set() if keeps_plans(connection) else None
+    return _prepared_names[raw]
 
 
-def took_parameters(connection: Any) -> bool:
+def accepted_startup_settings(connection: Any) -> bool:
     """Whether the server received ``PLANNER_SETTINGS`` at connection startup. A pooler drops them."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -183,8 +187,8 @@ def _has_planner_settings(connection: Any) -> bool:
         return bool(cursor.fetchone() == tuple(PLANNER_SETTINGS.values()))
 
 
-def _execute(
-    cursor: Any, statement: _Statement, sql: str, values: Mapping[str, Any], names: set[str]
+def _execute_prepared(
+    cursor: Any, statement: _PreparedStatement, sql: str, values: Mapping[str, Any], names: set[str]
 ) -> None:
     try:
         if statement.name not in names:
@@ -195,7 +199,7 @@ def _execute(
         if sqlstate(error) not in _PLAN_ERRORS:
             raise
         # The statement failed before it had any effect, so it is safe to resend it unprepared.
-        _names[cursor.db.connection] = None
+        _prepared_names[cursor.db.connection] = None
         if cursor.db.in_atomic_block:
             with cursor.db.wrap_database_errors:
                 cursor.db.connection.rollback()  # the next statement begins the transaction again
@@ -203,7 +207,7 @@ def _execute(
 
 
 @lru_cache(maxsize=64)
-def _statement(what: str, sql: str, before: str = "") -> _Statement:
+def _build_prepared_statement(what: str, sql: str, before: str = "") -> _PreparedStatement:
     numbers: dict[str, int] = {}
 
     def number(parameter: re.Match[str]) -> str:
@@ -212,4 +216,6 @@ def _statement(what: str, sql: str, before: str = "") -> _Statement:
     text = _PARAMETER.sub(number, sql).replace("%%", "%")
     name = f"backwave_{what}_{blake2b(text.encode(), digest_size=8).hexdigest()}"
     given = f"({', '.join(['%s'] * len(numbers))})" if numbers else ""
-    return _Statement(name, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers))
+    return _PreparedStatement(
+        name, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers)
+    )

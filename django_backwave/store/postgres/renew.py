@@ -23,14 +23,14 @@ def renew(
     now: datetime | None,
 ) -> dict[AttemptKey, bool]:
     """Return the renewed attempts, each with whether its cancel was requested."""
-    sql = _renew_sql(f'"{Job._meta.db_table}"', clock.instant_sql(now), with_progress=bool(progress))
+    sql = _renew_sql(f'"{Job._meta.db_table}"', clock.current_time_sql(now), with_progress=bool(progress))
     keys = sorted(held)
     values: dict[str, Any] = {
         "ids": arrays.uuids(key.job_id for key in keys),
         "numbers": arrays.numbers(key.attempt for key in keys),
-        "starts": arrays.instants(held[key] for key in keys),
-        "progresses": arrays.texts(progress.get(key) for key in keys),
-        "causes": arrays.texts(causes.get(key) for key in keys),
+        "starts": arrays.timestamps(held[key] for key in keys),
+        "progresses": arrays.strings(progress.get(key) for key in keys),
+        "causes": arrays.strings(causes.get(key) for key in keys),
         "worker": worker,
         "lease": lease,
         "now": now,
@@ -57,7 +57,7 @@ def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
         )
         UPDATE {jobs} j
            SET lease_expires_at =
-                   {instant} + make_interval(secs => {clock.LEASE}),
+                   {instant} + make_interval(secs => {clock.LEASE_SECONDS_SQL}),
                cause = COALESCE(m.cause, j.cause),
                started_at = COALESCE(j.started_at, m.started_at){progress}
           FROM mine m WHERE j.id = m.id

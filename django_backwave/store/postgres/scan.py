@@ -6,7 +6,7 @@ from functools import cache
 
 from django_backwave.core.states import READY, WAITING
 from django_backwave.models import Job
-from django_backwave.models.fields import readable
+from django_backwave.models.fields import safe_timestamp_sql
 from django_backwave.store.common.claim_types import ScanResult
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plan_cache
@@ -14,8 +14,10 @@ from django_backwave.store.postgres import arrays, plan_cache
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
     """Return the seconds until the earliest job of each queue is due, and whether any job waits."""
-    sql = _scan_sql(f'"{Job._meta.db_table}"', clock.instant_sql(now), every=queues is None)
-    due = dict(plan_cache.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
+    sql = _scan_sql(f'"{Job._meta.db_table}"', clock.current_time_sql(now), every=queues is None)
+    due = dict(
+        plan_cache.fetch("scan", sql, {"queues": arrays.strings(queues or ()), "now": now}, using=using)
+    )
     any_waits = due.pop(None, None) is not None
     return ScanResult(due, may_have_lanes=any_waits)
 
@@ -46,7 +48,7 @@ def _scan_sql(table: str, instant: str, *, every: bool) -> str:
     # The row without a queue says that a job waits. It is searched backwards, as in ``list_lanes()``.
     return f"""
         WITH RECURSIVE level(queue, priority) AS ({level})
-        SELECT level.queue, extract(epoch FROM {readable("min(first.due_at)")} - {instant})::float8
+        SELECT level.queue, extract(epoch FROM {safe_timestamp_sql("min(first.due_at)")} - {instant})::float8
           FROM level CROSS JOIN LATERAL (
             SELECT j.due_at FROM {table} j
              WHERE j.state = {READY} AND j.queue = level.queue AND j.priority = level.priority

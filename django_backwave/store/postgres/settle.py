@@ -6,7 +6,7 @@ from functools import cache
 
 from django.db import connections
 
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
 from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
@@ -15,12 +15,12 @@ from django_backwave.store.common import end_columns
 from django_backwave.store.common.settlements import Settlement
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
-from django_backwave.store.postgres.statement_parts import Part, summary
+from django_backwave.store.postgres.statement_parts import StatementPart, summary_row_sql
 
 
 def settle_part(
     settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
-) -> Part:
+) -> StatementPart:
     """Return the part of a statement that settles. It skips jobs with children unless ``with_parents``."""
     quote = connections[using].ops.quote_name
     tagged = [settlement for settlement in settlements if settlement.tags]
@@ -28,13 +28,13 @@ def settle_part(
         quote(Job._meta.db_table),
         quote(Attempt._meta.db_table),
         quote(Tag._meta.db_table) if tagged else None,
-        clock.instant_sql(now),
-        clock.moment_sql(now),
-        notifies=notify.enabled(),
+        clock.current_time_sql(now),
+        clock.shared_time_sql(now),
+        notifies=notify.is_enabled(),
         with_parents=with_parents,
     )
     values = {
-        **_arrays(settlements),
+        **_settlement_arrays(settlements),
         **_tag_arrays(tagged),
         "cancel_cause": CANCEL_CAUSE,
         "cancelled": AttemptOutcome.CANCELLED.value,
@@ -42,11 +42,11 @@ def settle_part(
     }
     position = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
     positions = f"string_agg(CAST({position} AS text), ' ')"
-    select = summary(using, text=positions) + " FROM mine"
-    return Part("settle", tables, select, values)
+    select = summary_row_sql(using, text=positions) + " FROM mine"
+    return StatementPart("settle", tables, select, values)
 
 
-def _reported(column: str, kind: str, row: str = "m") -> str:
+def _variant_value(column: str, kind: str, row: str = "m") -> str:
     """Return SQL that looks up a row's value in a per-variant array. See ``_settlement_arrays``."""
     return f"(%({column})s::{kind}[])[{row}.variant]"
 
@@ -79,10 +79,10 @@ def _settle_sql(
             ON CONFLICT DO NOTHING
         )"""
     return f"""mine AS MATERIALIZED (
-            SELECT v.id, v.attempt, v.variant, v.place, {_reported("states", "smallint", "v")} AS state,
+            SELECT v.id, v.attempt, v.variant, v.place, {_variant_value("states", "smallint", "v")} AS state,
                    held.unstarted,
-                   held.asked AND {_reported("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
-                   {_reported("claims", "timestamptz", "v")}
+                   held.asked AND {_variant_value("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
+                   {_variant_value("claims", "timestamptz", "v")}
                    + make_interval(secs => v.started_after) AS started_at
               FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(variants)s::int[],
                    %(started_afters)s::float8[])
@@ -96,37 +96,37 @@ def _settle_sql(
         ), settled AS (
             UPDATE {jobs} j
                SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,
-                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_reported("failures", "int")} END,
-                   due_at = CASE WHEN m.cancelled OR {_reported("due_ins", "float8")} IS NULL THEN j.due_at
+                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_variant_value("failures", "int")} END,
+                   due_at = CASE WHEN m.cancelled OR {_variant_value("due_ins", "float8")} IS NULL THEN j.due_at
                             ELSE {moment}
-                                 + make_interval(secs => LEAST({_reported("due_ins", "float8")}, {LONGEST:f}))
+                                 + make_interval(secs => LEAST({_variant_value("due_ins", "float8")}, {MAX_SECONDS:f}))
                             END,
-                   unstarted = CASE WHEN {_reported("unstarteds", "bool")} THEN m.unstarted + 1
+                   unstarted = CASE WHEN {_variant_value("unstarteds", "bool")} THEN m.unstarted + 1
                                ELSE j.unstarted END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
                    finished_at = CASE WHEN {_HAS_ENDED} THEN {moment} END,
                    cause = CASE WHEN m.cancelled THEN %(cancel_cause)s
-                           ELSE COALESCE({_reported("causes", "text")}, j.cause) END,
-                   output = {_reported("outputs", "text")},
-                   progress = COALESCE({_reported("progresses", "text")}, j.progress),
-                   first_due_at = CASE WHEN {_reported("lates", "bool")} AND NOT m.cancelled
+                           ELSE COALESCE({_variant_value("causes", "text")}, j.cause) END,
+                   output = {_variant_value("outputs", "text")},
+                   progress = COALESCE({_variant_value("progresses", "text")}, j.progress),
+                   first_due_at = CASE WHEN {_variant_value("lates", "bool")} AND NOT m.cancelled
                                   THEN COALESCE(j.first_due_at, CASE WHEN j.lane IS NULL THEN j.due_at END,
                                                 {moment}) END,
-                   unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
+                   unroutable_since = CASE WHEN {_variant_value("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
-                   {end_columns.following_sql(_HAS_ENDED, notifies=notifies)}
+                   {end_columns.dependent_columns_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, start_number, worker, started_at, finished_at, outcome,
                    error_class, message, traceback)
             SELECT m.id, m.attempt,
-                   CASE WHEN {_reported("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
+                   CASE WHEN {_variant_value("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
                    %(worker)s, m.started_at, {moment},
-                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_reported("outcomes", "varchar")} END,
-                   {_reported("classes", "text")}, {_reported("messages", "text")},
-                   {_reported("tracebacks", "text")}
-              FROM mine m WHERE {_reported("recordeds", "bool")}
+                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_variant_value("outcomes", "varchar")} END,
+                   {_variant_value("classes", "text")}, {_variant_value("messages", "text")},
+                   {_variant_value("tracebacks", "text")}
+              FROM mine m WHERE {_variant_value("recordeds", "bool")}
         ){tagged if tags else ""}"""
 
 
@@ -135,15 +135,15 @@ def _tag_arrays(tagged: Sequence[Settlement]) -> dict[str, str]:
     return {
         "tag_ids": arrays.uuids(attempt.job_id for attempt, _, _ in tags),
         "tag_numbers": arrays.numbers(attempt.attempt for attempt, _, _ in tags),
-        "tag_keys": arrays.texts(key for _, key, _ in tags),
-        "tag_values": arrays.texts(value for _, _, value in tags),
+        "tag_keys": arrays.strings(key for _, key, _ in tags),
+        "tag_values": arrays.strings(value for _, _, value in tags),
     }
 
 
 _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 
 
-def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
+def _settlement_arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
     """Return a batch as arrays. The first four have one element per job, and the others one per variant.
 
     A variant is a distinct combination of decision, ``recorded``, ``unstarted``, progress and claim time.
@@ -164,19 +164,19 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "variants": arrays.numbers(variants),
         # The SQL adds these offsets to the claim time. In Python that would cost more than all other columns.
         "started_afters": arrays.numbers([settlement.report.started_after for settlement in settlements]),
-        "claims": arrays.instants(claims),
+        "claims": arrays.timestamps(claims),
         "states": arrays.numbers([decision.state.value for decision in decisions]),
-        "outcomes": arrays.texts([decision.outcome.value for decision in decisions]),
+        "outcomes": arrays.strings([decision.outcome.value for decision in decisions]),
         "failures": arrays.numbers([decision.failures for decision in decisions]),
         "due_ins": arrays.numbers([decision.due_in for decision in decisions]),
-        "causes": arrays.texts([None if each.keeps_cause else each.cause for each in decisions]),
-        "outputs": arrays.texts([decision.output for decision in decisions]),
-        "lates": arrays.flags([decision.stays_late for decision in decisions]),
-        "unroutables": arrays.flags([decision.unroutable for decision in decisions]),
-        "recordeds": arrays.flags(recordeds),
-        "unstarteds": arrays.flags(unstarteds),
-        "classes": arrays.texts([error.class_path for error in errors]),
-        "messages": arrays.texts([error.message for error in errors]),
-        "tracebacks": arrays.texts([error.traceback for error in errors]),
-        "progresses": arrays.texts(progresses),
+        "causes": arrays.strings([None if each.keeps_cause else each.cause for each in decisions]),
+        "outputs": arrays.strings([decision.output for decision in decisions]),
+        "lates": arrays.booleans([decision.keeps_first_due_time for decision in decisions]),
+        "unroutables": arrays.booleans([decision.unroutable for decision in decisions]),
+        "recordeds": arrays.booleans(recordeds),
+        "unstarteds": arrays.booleans(unstarteds),
+        "classes": arrays.strings([error.class_path for error in errors]),
+        "messages": arrays.strings([error.message for error in errors]),
+        "tracebacks": arrays.strings([error.traceback for error in errors]),
+        "progresses": arrays.strings(progresses),
     }

@@ -10,7 +10,7 @@ from django.db.models.lookups import Regex
 
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.celery import RETRY
-from django_backwave.core.outcome import short_class
+from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import ABANDONED
 from django_backwave.models import Attempt, Job
@@ -21,7 +21,7 @@ from django_backwave.models.readable import Readable
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the short error class of each job's last attempt; empty if that had no error."""
     attempts = last_attempts(jobs, using=using)
-    return {pk: short_class(path) for pk, path in attempts.values_list("job_id", error_path())}
+    return {pk: short_class_name(path) for pk, path in attempts.values_list("job_id", error_path())}
 
 
 def last_outcomes(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:

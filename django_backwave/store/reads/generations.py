@@ -8,7 +8,7 @@ from django_backwave.models import Job, Key, Operation
 from django_backwave.models.readable import Readable
 
 #: No column here may hold a secret.
-_SHOWN = (
+_SHOWN_COLUMNS = (
     "name",
     "queue",
     "key",
@@ -27,12 +27,12 @@ _SHOWN = (
 
 
 #: The most jobs that ``queues_with_key`` reads.
-MOST_LOOKED_AT = 1000
+MAX_JOBS_READ = 1000
 
 
-def listed(queue: str, key: str, *, limit: int, using: str) -> list[Job]:
+def list_generations(queue: str, key: str, *, limit: int, using: str) -> list[Job]:
     """Return the jobs of a key, newest generation first."""
-    return list(_jobs(queue, key, using).readable()[:limit])
+    return list(_jobs_of_key(queue, key, using).readable()[:limit])
 
 
 def is_unfinished_anywhere(key: str, *, using: str) -> bool:
@@ -40,31 +40,31 @@ def is_unfinished_anywhere(key: str, *, using: str) -> bool:
     return Job.objects.using(using).filter(key=key, state__in=UNFINISHED).exists()
 
 
-def unfinished(queue: str, key: str, *, using: str) -> Job | None:
+def newest_unfinished(queue: str, key: str, *, using: str) -> Job | None:
     """Return the newest unfinished generation of a key."""
-    found = list(_jobs(queue, key, using).filter(state__in=UNFINISHED).readable()[:1])
+    found = list(_jobs_of_key(queue, key, using).filter(state__in=UNFINISHED).readable()[:1])
     return next(iter(found), None)
 
 
-def _jobs(queue: str, key: str, using: str) -> Readable[Job]:
+def _jobs_of_key(queue: str, key: str, using: str) -> Readable[Job]:
     jobs = Job.objects.using(using).filter(key=key, queue=queue)
-    return jobs.only(*_SHOWN).order_by("-generation")
+    return jobs.only(*_SHOWN_COLUMNS).order_by("-generation")
 
 
-def with_key(key: str, queue: str | None = None, *, limit: int, using: str) -> list[UUID]:
+def job_ids_with_key(key: str, queue: str | None = None, *, limit: int, using: str) -> list[UUID]:
     """Return the ids of the jobs with a key, newest generation first. Without ``queue``, queue by queue."""
     jobs = Job.objects.using(using).filter(key=key)
     jobs = jobs if queue is None else jobs.filter(queue=queue)
     return [job.pk for job in jobs.only("pk").order_by("-queue", "-generation")[:limit]]
 
 
-def states_of(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
+def jobs_by_id(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
     """Return the jobs that exist, by id, with only the columns that describe their state."""
-    jobs = Job.objects.using(using).filter(pk__in=set(job_ids)).only(*_SHOWN)
+    jobs = Job.objects.using(using).filter(pk__in=set(job_ids)).only(*_SHOWN_COLUMNS)
     return {job.pk: job for job in jobs.readable()}
 
 
-def row(queue: str, key: str, *, using: str) -> Key | None:
+def key_row(queue: str, key: str, *, using: str) -> Key | None:
     """Return a key's row, or None if there is none."""
     return next(iter(Key.objects.using(using).filter(pk=Key.id_of(queue, key)).readable()), None)
 
@@ -74,7 +74,7 @@ def operation_of(job_id: UUID, *, using: str) -> Operation | None:
     return next(iter(Operation.objects.using(using).filter(pk=job_id)), None)
 
 
-def queues_of(key: str, *, using: str) -> set[str]:
+def queues_with_key(key: str, *, using: str) -> set[str]:
     """Return the queues that have jobs with a key, judging by at most ``MAX_JOBS_READ`` jobs."""
     jobs = Job.objects.using(using).filter(key=key).order_by("-queue", "-generation")
-    return {job.queue for job in jobs.only("queue").readable()[:MOST_LOOKED_AT]}
+    return {job.queue for job in jobs.only("queue").readable()[:MAX_JOBS_READ]}

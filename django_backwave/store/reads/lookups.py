@@ -15,19 +15,19 @@ from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, Worker
-from django_backwave.store.common.tags import any_tag
+from django_backwave.store.common.tags import any_tag_subquery
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, loading
+from django_backwave.store.database.compiled import Statement, compile_instance_select
 from django_backwave.store.reads.failures import error_path
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
-MOST_WORKERS = 5_000
+MAX_WORKERS = 5_000
 
 #: A worker that has not reported for this long, which is three announcements, no longer counts as alive.
-SILENCE = 30.0
+MAX_SILENCE_SECONDS = 30.0
 
 
-class Record(NamedTuple):
+class JobRecord(NamedTuple):
     """A job with its attempts, oldest first, and its tags."""
 
     job: Job
@@ -35,43 +35,49 @@ class Record(NamedTuple):
     tags: list[Tag]
 
 
-def find(job_id: UUID, *, using: str) -> Record | None:
+def find_record(job_id: UUID, *, using: str) -> JobRecord | None:
     """Return a job's record, or None if there is no such job."""
-    return find_all([job_id], using=using).get(job_id)
+    return find_records([job_id], using=using).get(job_id)
 
 
-def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Record]:
+def find_records(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobRecord]:
     """Return the record of each job that exists, by id."""
-    batches = (records(_jobs(batch, using=using), using=using) for batch in batched(job_ids, 500))
+    batches = (
+        build_records(_select_jobs(batch, using=using), using=using) for batch in batched(job_ids, 500)
+    )
     return {pk: record for batch in batches for pk, record in batch.items()}
 
 
-def records(jobs: Sequence[Job], *, using: str) -> dict[UUID, Record]:
-    """Add attempts and tags to jobs that were read with ``any_tag()`` as ``a_tag``."""
-    found = {job.pk: Record(job, [], []) for job in jobs}
-    for attempt in _attempts([job.pk for job in jobs if job.attempt], using=using):
+def build_records(jobs: Sequence[Job], *, using: str) -> dict[UUID, JobRecord]:
+    """Add attempts and tags to jobs that were read with ``any_tag_subquery()`` as ``a_tag``."""
+    found = {job.pk: JobRecord(job, [], []) for job in jobs}
+    for attempt in _select_attempts([job.pk for job in jobs if job.attempt], using=using):
         found[attempt.job_id].attempts.append(attempt)
-    for tag in _tags([job.pk for job in jobs if vars(job)["a_tag"] is not None], using=using):
+    for tag in _select_tags([job.pk for job in jobs if vars(job)["a_tag"] is not None], using=using):
         found[tag.job_id].tags.append(tag)
     return found
 
 
-@compiled.once
-def _jobs(job_ids: Collection[UUID], *, using: str) -> Statement:
-    return loading(Job.objects.using(using).filter(pk__in=job_ids).annotate(a_tag=any_tag()))
+@compiled.cached_statement
+def _select_jobs(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return compile_instance_select(
+        Job.objects.using(using).filter(pk__in=job_ids).annotate(a_tag=any_tag_subquery())
+    )
 
 
-@compiled.once
-def _attempts(job_ids: Collection[UUID], *, using: str) -> Statement:
-    return loading(Attempt.objects.using(using).filter(job_id__in=job_ids).order_by("number").readable())
+@compiled.cached_statement
+def _select_attempts(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return compile_instance_select(
+        Attempt.objects.using(using).filter(job_id__in=job_ids).order_by("number").readable()
+    )
 
 
-@compiled.once
-def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
-    return loading(Tag.objects.using(using).filter(job_id__in=job_ids).readable())
+@compiled.cached_statement
+def _select_tags(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return compile_instance_select(Tag.objects.using(using).filter(job_id__in=job_ids).readable())
 
 
-def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
+def attempt_history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
     """Return a job's attempts, newest first, with ``error_path``. ``secrets`` adds message and traceback."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
@@ -85,7 +91,7 @@ def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
     return list(attempts.order_by("number").readable())
 
 
-def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
+def is_attempt_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
     """Whether a worker's attempt has a row, or may have had one that was trimmed for newer attempts."""
     there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
     return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
@@ -122,15 +128,15 @@ def actions_on_schedule(schedule_id: str, *, limit: int = 20, using: str) -> lis
 
 def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
     """Return the workers that have reported recently, at most ``MAX_WORKERS``."""
-    since = clock.after(clock.read(using, now), -SILENCE)
+    since = clock.add_seconds(clock.read(using, now), -MAX_SILENCE_SECONDS)
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
-    return list(alive.order_by("-seen_at").readable()[:MOST_WORKERS])
+    return list(alive.order_by("-seen_at").readable()[:MAX_WORKERS])
 
 
 def live_consumers(at: datetime, *, using: str) -> list[Consumer]:
     """Return the consumers that have reported recently."""
-    alive = Consumer.objects.using(using).filter(seen_at__gt=clock.after(at, -SILENCE))
-    return list(alive.order_by("name").readable()[:MOST_WORKERS])
+    alive = Consumer.objects.using(using).filter(seen_at__gt=clock.add_seconds(at, -MAX_SILENCE_SECONDS))
+    return list(alive.order_by("name").readable()[:MAX_WORKERS])
 
 
 def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
@@ -139,7 +145,7 @@ def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
     return {worker.name: worker for worker in rows}
 
 
-def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
+def ready_queue_priorities(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
     """Return up to ``limit`` pairs of queue and priority that have ready jobs, in one queue or in all.
 
     One statement skips through the claim's index from pair to pair, so the number of jobs doesn't matter.
@@ -147,13 +153,13 @@ def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tu
     connection = connections[using]
     # SQLite's text may be invalid UTF-8. Read it as bytes, or one bad name would fail the whole statement.
     column = "CAST(queue AS BLOB)" if connection.vendor == "sqlite" else "queue"
-    sql = _tracks_sql(connection.ops.quote_name(Job._meta.db_table), column, one=queue is not None)
+    sql = _queue_priorities_sql(connection.ops.quote_name(Job._meta.db_table), column, one=queue is not None)
     with connection.cursor() as cursor:
         cursor.execute(sql, {"queue": queue, "limit": limit})
-        return list(_sound_tracks(cursor.fetchall()))
+        return list(_readable_pairs(cursor.fetchall()))
 
 
-def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
+def _readable_pairs(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
     """Yield the pairs of queue and priority, leaving out invalid values that were written by hand."""
     for name, priority in rows:
         with suppress(UnicodeDecodeError):
@@ -163,7 +169,7 @@ def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
 
 
 @cache
-def _tracks_sql(table: str, column: str, *, one: bool) -> str:
+def _queue_priorities_sql(table: str, column: str, *, one: bool) -> str:
     ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
     # Within one queue, ORDER BY queue has no effect, and PostgreSQL might then read the table, not the index.
     queues = (

@@ -11,50 +11,50 @@ from django_backwave.core.bridge import DELIVER
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Operation
 from django_backwave.models.job import JSON_COLUMNS
-from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.timeouts import time_limit
 
 #: The time limit for a query on another database.
-TIME_LIMIT = 2.0
+TIME_LIMIT_SECONDS = 2.0
 
 #: Ids per statement.
-BATCH = 500
+BATCH_SIZE = 500
 
 
-def carrier(job_id: UUID, *, using: str) -> Job | None:
+def find_delivery(job_id: UUID, *, using: str) -> Job | None:
     """Return the outbox job in this database that delivers the given job."""
     jobs = Job.objects.using(using).filter(pk=job_id, name=DELIVER)
     return jobs.defer("cause", *JSON_COLUMNS).readable().first()
 
 
-def undelivered(job_id: UUID, *, to: str) -> tuple[str, Job] | None:
+def find_undelivered(job_id: UUID, *, to: str) -> tuple[str, Job] | None:
     """Search the other databases for a job's unfinished delivery; return the alias and the delivery's row."""
-    for using in watched():
+    for using in aliases_with_jobs():
         with suppress(DatabaseError, InterfaceError):  # the database may be down, or lack BackWave's tables
             if using != to:
-                with time_limit(TIME_LIMIT, using):
-                    job = carrier(job_id, using=using)
+                with time_limit(TIME_LIMIT_SECONDS, using):
+                    job = find_delivery(job_id, using=using)
                 if job is not None and job.state != JobState.SUCCEEDED:
                     return using, job
     return None
 
 
-def outstanding(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobState]:
+def outstanding_deliveries(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobState]:
     """Return the state of each delivery of these jobs that an outbox has, unless it has succeeded."""
     jobs = Job.objects.using(using).values_list("pk", "name", "state")
-    rows = (row for batch in batched(job_ids, BATCH) for row in jobs.filter(pk__in=batch))
+    rows = (row for batch in batched(job_ids, BATCH_SIZE) for row in jobs.filter(pk__in=batch))
     return {
         pk: JobState(state) for pk, name, state in rows if name == DELIVER and state != JobState.SUCCEEDED
     }
 
 
-def led_to(job_id: UUID, *, using: str) -> UUID:
+def resulting_job_id(job_id: UUID, *, using: str) -> UUID:
     """Return the id of the job that a delivered enqueue resulted in. The id differs if the key was taken."""
-    return all_led_to([job_id], using=using)[job_id]
+    return resulting_job_ids([job_id], using=using)[job_id]
 
 
-def all_led_to(job_ids: Collection[UUID], *, using: str) -> dict[UUID, UUID]:
+def resulting_job_ids(job_ids: Collection[UUID], *, using: str) -> dict[UUID, UUID]:
     """Return ``resulting_job_id`` for each of several enqueues."""
     rows = Operation.objects.using(using).values_list("pk", "job_id")
-    found = dict(row for batch in batched(job_ids, BATCH) for row in rows.filter(pk__in=batch))
+    found = dict(row for batch in batched(job_ids, BATCH_SIZE) for row in rows.filter(pk__in=batch))
     return {id: found.get(id) or id for id in job_ids}

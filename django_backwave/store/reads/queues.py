@@ -17,13 +17,13 @@ from django_backwave.models.fields import InstantField
 from django_backwave.store.reads import lookups
 
 #: The upper bounds for counts of jobs, for the list of a queue's priorities, and for the list of pauses.
-MOST = 100_000
-MOST_TRACKS = 300
-MOST_PAUSES = 500
+MAX_COUNT = 100_000
+MAX_PRIORITIES = 300
+MAX_PAUSES = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Number:
+class BoundedCount:
     """A count that stops at a bound. ``more``: the true count is higher than ``value``."""
 
     value: int = 0
@@ -35,28 +35,30 @@ class Number:
     def __bool__(self) -> bool:
         return bool(self.value or self.more)
 
-    def __add__(self, other: Number) -> Number:
-        return Number(value=self.value + other.value, more=self.more or other.more)
+    def __add__(self, other: BoundedCount) -> BoundedCount:
+        return BoundedCount(value=self.value + other.value, more=self.more or other.more)
 
 
-def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
+def list_pauses(kind: Pause.Kind, *, using: str) -> list[Pause]:
     """Return the pauses of one kind, sorted by target, up to ``MAX_PAUSES``."""
-    return list(Pause.objects.using(using).filter(kind=kind).order_by("target")[:MOST_PAUSES])
+    return list(Pause.objects.using(using).filter(kind=kind).order_by("target")[:MAX_PAUSES])
 
 
-def count(jobs: QuerySet[Any], most: int) -> Number:
+def count_up_to(jobs: QuerySet[Any], most: int) -> BoundedCount:
     """Count jobs up to a bound."""
     number = jobs[: most + 1].count()
-    return Number(value=min(number, most), more=number > most)
+    return BoundedCount(value=min(number, most), more=number > most)
 
 
-def ahead_of(job: Job, paused_names: Collection[str], *, most: int, at: datetime, using: str) -> Number:
+def count_jobs_ahead(
+    job: Job, paused_names: Collection[str], *, most: int, at: datetime, using: str
+) -> BoundedCount:
     """Count the jobs that claims take before a due job, among the first ``most`` of its queue."""
     connection = connections[using]
     jobs = connection.ops.quote_name(Job._meta.db_table)
     # Add an empty name, because SQL's IN needs at least one value.
     names = {f"name{number}": name for number, name in enumerate(["", *paused_names])}
-    tracks = lookups.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
+    tracks = lookups.ready_queue_priorities(queue=job.queue, limit=MAX_PRIORITIES, using=using)
 
     def head(priority: int, due_by: str) -> str:
         return f"""SELECT * FROM (
@@ -77,4 +79,4 @@ def ahead_of(job: Job, paused_names: Collection[str], *, most: int, at: datetime
         values = {"queue": job.queue, "at": stored(at), "due": stored(job.due_at), "id": job_id}
         cursor.execute(sql, values | names)
         seen, claimable = cursor.fetchone()
-    return Number(value=min(claimable, most), more=seen > most)
+    return BoundedCount(value=min(claimable, most), more=seen > most)

@@ -16,23 +16,23 @@ from django_backwave.models import Latch
 from django_backwave.store.latches import queries
 
 
-def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
+def latches_to_relatives(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
     """Return the latches to a job's parents or children, each with the ``state`` of that relative.
 
     A pruned parent has the state None. ``with_order``: include the latches that order a key's generations.
     """
-    latches = Latch.objects.using(using).readable().annotate(state=queries.column_of(side.value))
-    latches = latches if with_order else latches.exclude(queries.only_orders())
+    latches = Latch.objects.using(using).readable().annotate(state=queries.job_column(side.value))
+    latches = latches if with_order else latches.exclude(queries.is_ordering_latch())
     if side is Side.PARENTS:
         return latches.filter(child_id=job_id)
     return latches.filter(parent_id=job_id, state__isnull=False)
 
 
-def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
+def count_by_state(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
     """Count relatives by state. A pruned parent counts under the state in which it ended."""
     found = Counter[JobState]()
     for (state, ended_as), number in Counter(
-        of(job_id, side, using=using).values_list("state", "ended_as")
+        latches_to_relatives(job_id, side, using=using).values_list("state", "ended_as")
     ).items():
         last_known = ended_as if ended_as in TERMINAL else CANCELLED
         found[JobState(last_known if state is None else state)] += number

@@ -8,30 +8,30 @@ from typing import Any
 from django.db.models import Q, QuerySet, Sum
 
 from django_backwave.core.states import AttemptOutcome
-from django_backwave.core.tally import DIFFERENT, KEPT, SAME, UNTIMED, Span, hour_of
+from django_backwave.core.tally import DIFFERENT, RETENTION_MINUTES, SAME, UNTIMED, Span, hour_of
 from django_backwave.models import Tally
 
 #: A job's name and an error's short class.
-type Group = tuple[str, str]
+type FailureGroup = tuple[str, str]
 
 _DONE, _FAILED = Q(outcome=AttemptOutcome.SUCCEEDED.value), ~Q(error="")
 
 
-def steps(span: Span, count: int, minute: int) -> range:
+def recent_period(span: Span, count: int, minute: int) -> range:
     """Return the starts of the last ``count`` minutes or hours, up to and including the current one."""
     return range(minute - minute % span - (count - 1) * span, minute + 1, span)
 
 
-def _rows(period: range, using: str) -> QuerySet[Tally]:
+def _rows_in_period(period: range, using: str) -> QuerySet[Tally]:
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, period.step))
     return rows.filter(minute__gte=period.start, minute__lt=period.stop)
 
 
-def over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
+def counts_over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
     """Return the successes and the failures in each minute or hour of the period."""
     sums = {"done": Sum("count", filter=_DONE, default=0), "failed": Sum("count", filter=_FAILED, default=0)}
     done, failed = [0] * len(period), [0] * len(period)
-    for minute, good, bad in _rows(period, using).values_list("minute").annotate(**sums):
+    for minute, good, bad in _rows_in_period(period, using).values_list("minute").annotate(**sums):
         step = (minute - period.start) // period.step
         done[step] += good
         failed[step] += bad
@@ -39,7 +39,7 @@ def over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
 
 
 @dataclass(slots=True)
-class Work:
+class RunStats:
     """Successes, and the run times of attempts."""
 
     done: int = 0
@@ -47,10 +47,10 @@ class Work:
     buckets: Counter[int] = field(default_factory=Counter)
 
 
-def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
+def stats_by_queue(period: range, *, using: str) -> defaultdict[str, RunStats]:
     """Return each queue's successes and run times in a period of minutes."""
-    found: defaultdict[str, Work] = defaultdict(Work)
-    rows = _rows(period, using).exclude(bucket=UNTIMED).values_list("queue", "bucket")
+    found: defaultdict[str, RunStats] = defaultdict(RunStats)
+    rows = _rows_in_period(period, using).exclude(bucket=UNTIMED).values_list("queue", "bucket")
     for queue, bucket, count, done, seconds in rows.annotate(
         all=Sum("count"), done=Sum("count", filter=_DONE, default=0), time=Sum("seconds")
     ):
@@ -61,18 +61,18 @@ def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
 
 
 @dataclass(slots=True)
-class Tries:
+class AttemptStats:
     """The attempts of one job name except snoozes, which would hide failures. ``work``: its successes."""
 
     count: int = 0
     errors: Counter[str] = field(default_factory=Counter)
-    work: Work = field(default_factory=Work)
+    work: RunStats = field(default_factory=RunStats)
 
 
-def by_name(period: range, *, using: str) -> defaultdict[str, Tries]:
+def stats_by_name(period: range, *, using: str) -> defaultdict[str, AttemptStats]:
     """Return the attempts of each job name."""
-    found: defaultdict[str, Tries] = defaultdict(Tries)
-    rows = _rows(period, using).exclude(outcome=AttemptOutcome.SNOOZED.value)
+    found: defaultdict[str, AttemptStats] = defaultdict(AttemptStats)
+    rows = _rows_in_period(period, using).exclude(outcome=AttemptOutcome.SNOOZED.value)
     kinds = rows.values_list("name", "outcome", "error", "bucket")
     for name, outcome, error, bucket, count, seconds in kinds.annotate(Sum("count"), Sum("seconds")):
         tries = found[name]
@@ -93,27 +93,30 @@ def mean_run_times(names: Collection[str], *, using: str) -> dict[str, float]:
     return {name: seconds / float(count) for name, seconds, count in sums if count}
 
 
-def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:
+def failures_by_group(period: range, *, using: str) -> dict[FailureGroup, tuple[int, int]]:
     """Return each group's number of failures, and the total attempts of its job name."""
-    names = by_name(period, using=using).items()
+    names = stats_by_name(period, using=using).items()
     return {
         (name, error): (count, stats.count) for name, stats in names for error, count in stats.errors.items()
     }
 
 
-def queues_of(group: Group, period: range, *, using: str) -> list[str]:
+def queues_with_failures(group: FailureGroup, period: range, *, using: str) -> list[str]:
     """Return the queues in which a group failed, the worst first."""
-    rows = _rows(period, using).filter(name=group[0], error=group[1]).values_list("queue")
+    rows = _rows_in_period(period, using).filter(name=group[0], error=group[1]).values_list("queue")
     return [queue for queue, _ in rows.annotate(all=Sum("count")).order_by("-all")]
 
 
-def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | None]:
+def failure_history(group: FailureGroup, minute: int, *, using: str) -> tuple[list[int], int | None]:
     """Return a group's failures in each of the last 24 hours, and the minute in which they began.
 
     They began with the first failure after an hour without one.
     """
     rows = Tally.objects.using(using).filter(name=group[0], error=group[1])
-    day, exact_from = steps(Span.HOUR, 24, minute), hour_of(minute - KEPT[Span.MINUTE] + 60)
+    day, exact_from = (
+        recent_period(Span.HOUR, 24, minute),
+        hour_of(minute - RETENTION_MINUTES[Span.MINUTE] + 60),
+    )
     hours: Counter[int] = Counter()
     spells = []
     recent = rows.filter(minute__range=(day.start, minute))
@@ -122,17 +125,17 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
             hours[hour_of(start)] += count
         if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
             spells.append((start, start + max(1, span)))
-    began = _beginning(spells)
+    began = _start_of_last_streak(spells)
     if began is None or began < day.start + 60:  # the failures may have begun before the last 24 hours
         # With a condition on the span, SQLite would read the hours of all groups.
         older, spans = rows.filter(minute__lt=day.start).distinct(), (Span.FRESH, Span.HOUR)
         found = older.values_list("minute", "span")
         spells += ((start, start + max(1, span)) for start, span in found if span in spans)
-        began = _beginning(spells)
+        began = _start_of_last_streak(spells)
     return [hours[hour] for hour in day], began
 
 
-def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
+def _start_of_last_streak(spells: Iterable[tuple[int, int]]) -> int | None:
     began, last_end = None, 0
     for start, end in sorted(spells):
         if start - last_end >= 60:
@@ -141,14 +144,14 @@ def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
     return began
 
 
-def totals(*, using: str) -> list[Any]:
+def all_time_totals(*, using: str) -> list[Any]:
     """Return the all-time count, run time and wait for each queue, name, outcome and bucket."""
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
     kinds = rows.values_list("queue", "name", "outcome", "bucket")
     return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
 
 
-def copies(*, using: str) -> dict[str, dict[str, int]]:
+def duplicate_message_counts(*, using: str) -> dict[str, dict[str, int]]:
     """Return how many duplicate messages each broker queue has ever skipped, by same or different content."""
     rows = Tally.objects.using(using).filter(span=Span.COPIES).order_by("name")
     found: dict[str, dict[str, int]] = {}

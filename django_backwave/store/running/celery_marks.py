@@ -29,25 +29,25 @@ REVOKED = "celery-revoked"
 REQUEUED = "celery-requeued"
 
 #: How many later marks are searched for the one that records a task's success. That search has no index.
-SEARCHED = 50_000
+MAX_MARKS_SEARCHED = 50_000
 
 
-def start(key: AttemptKey, *, after: AttemptKey | None = None, worker: str, using: str) -> bool:
+def mark_started(key: AttemptKey, *, after: AttemptKey | None = None, worker: str, using: str) -> bool:
     """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested.
 
     ``after`` is the thread's previous attempt, if its task has succeeded.
     """
-    result = EncodedJSON(encode_json([_name(after)])) if after else None
-    return marks.put(key, STARTED, result=result, unless_cancelled=True, worker=worker, using=using)
+    result = EncodedJSON(encode_json([_attempt_label(after)])) if after else None
+    return marks.write_mark(key, STARTED, result=result, unless_cancelled=True, worker=worker, using=using)
 
 
-def is_unwanted(key: AttemptKey, *, using: str) -> bool:
+def is_cancelled_or_revoked(key: AttemptKey, *, using: str) -> bool:
     """Whether a running attempt has been cancelled or revoked."""
     cancelled = Job.objects.using(using).filter(pk=key.job_id, cancel_requested_at__isnull=False)
-    return cancelled.exists() or marks_of(key.job_id, using=using).get(REVOKED) == key.attempt
+    return cancelled.exists() or read_marks(key.job_id, using=using).get(REVOKED) == key.attempt
 
 
-def asked_to_stop(*, using: str) -> LeaseQuerySet:
+def leases_with_cancel_request(*, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested."""
     leases: LeaseQuerySet = Lease.objects.using(using)
     # ORDER BY forces the lease index. Without it, PostgreSQL may scan the whole table and find nothing.
@@ -56,10 +56,10 @@ def asked_to_stop(*, using: str) -> LeaseQuerySet:
     ).order_by("lease_expires_at")
 
 
-def asked_to_stop_unheard(*, since: datetime, using: str) -> LeaseQuerySet:
+def cancel_requests_on_silent_workers(*, since: datetime, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested, and whose worker was not seen after ``since``."""
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
-    return asked_to_stop(using=using).exclude(worker__in=alive.values("name"))
+    return leases_with_cancel_request(using=using).exclude(worker__in=alive.values("name"))
 
 
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
@@ -67,19 +67,21 @@ def has_succeeded(key: AttemptKey, *, using: str) -> bool:
     starts = Mark.objects.using(using).filter(name=STARTED)
     own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
     # Search the JSON as text, because a mark written by version 0.3 may name two attempts.
-    naming = starts.alias(text=Cast("result", TextField())).filter(text__contains=encode_json(_name(key)))
-    return any(naming.filter(pk__range=(pk, pk + SEARCHED)).exists() for pk in own)
+    naming = starts.alias(text=Cast("result", TextField())).filter(
+        text__contains=encode_json(_attempt_label(key))
+    )
+    return any(naming.filter(pk__range=(pk, pk + MAX_MARKS_SEARCHED)).exists() for pk in own)
 
 
-def _name(key: AttemptKey) -> str:
+def _attempt_label(key: AttemptKey) -> str:
     return f"{key.job_hex}/{key.attempt}"
 
 
-def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
+def write_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
     """Write a mark for each of these jobs, whose rows the caller has locked."""
     if not attempts:
         return
-    rows, at = Mark.objects.using(using), clock.instant(using)
+    rows, at = Mark.objects.using(using), clock.current_time(using)
     # By primary key: on MySQL an UPDATE that finds nothing locks a gap, and so does an INSERT after a DELETE.
     old = dict(rows.filter(job_id__in=attempts, name=name).values_list("job_id", "pk"))
     new = [
@@ -92,10 +94,10 @@ def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
 def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
     """Mark the Celery tasks among these jobs as requeued, so they may start again. Lock their rows first."""
     tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
-    mark(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
+    write_marks(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
 
 
-def marks_of(job_id: UUID, *, using: str) -> dict[str, int]:
+def read_marks(job_id: UUID, *, using: str) -> dict[str, int]:
     """Return the attempt number in each of a job's marks, by the mark's name."""
     return dict(Mark.objects.using(using).filter(job_id=job_id).values_list("name", "attempt"))
 
@@ -106,12 +108,12 @@ def first_started_at(job_ids: Collection[UUID], *, using: str) -> dict[UUID, dat
     return dict(found.values_list("job_id", "begun_at"))
 
 
-def started(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+def last_started_attempts(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
     """Return the number of the last started attempt by job id. Omits jobs that have never started."""
-    return marked(STARTED, job_ids, using=using)
+    return read_marked_attempts(STARTED, job_ids, using=using)
 
 
-def marked(name: str, job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+def read_marked_attempts(name: str, job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
     """Return the attempt number in the mark called ``name``, by job id. Omits jobs without that mark."""
     found = Mark.objects.using(using).filter(job_id__in=job_ids, name=name)
     return dict(found.values_list("job_id", "attempt"))

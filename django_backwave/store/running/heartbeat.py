@@ -7,11 +7,11 @@ from typing import Any
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Consumer, Worker
-from django_backwave.models.worker import POOLED_KEY, STRICT_KEY, Unleased
+from django_backwave.models.worker import POOLED_KEY, STRICT_KEY, UnleasedHandler
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.engines import engine
+from django_backwave.store.engines import get_engine
 
 
 def renew(
@@ -32,18 +32,18 @@ def renew(
     """
     if not held:
         return {}
-    renewed = engine(using).renew(
+    renewed = get_engine(using).renew(
         held, progress or {}, causes or {}, worker=worker, lease=lease, using=using, now=now
     )
     renewals = {key: Renewal.CANCEL_REQUESTED if asked else Renewal.RENEWED for key, asked in renewed.items()}
     rest = held.keys() - renewals.keys()
     if rest:
-        still = fence.still_held(rest, worker, using=using, now=now)
+        still = fence.find_still_held(rest, worker, using=using, now=now)
         renewals |= {key: Renewal.UNKNOWN if key in still else Renewal.LOST for key in rest}
     return renewals
 
 
-def announce(
+def register_worker(
     *,
     name: str,
     host: str,
@@ -58,17 +58,17 @@ def announce(
     rules: dict[str, str] | None = None,
     limits: Sequence[str] = (),
     link_away_for: float | None = None,
-    unleased: Sequence[Unleased] = (),
+    unleased: Sequence[UnleasedHandler] = (),
     concurrency: int,
     version: str,
     using: str,
     now: datetime | None = None,
 ) -> None:
     """Insert or update the worker's row, which shows that the worker is alive and what it serves."""
-    away_since = None if link_away_for is None else clock.after(clock.read(using, now), -link_away_for)
+    away_since = None if link_away_for is None else clock.add_seconds(clock.read(using, now), -link_away_for)
     flags = {key: True for key, is_set in ((STRICT_KEY, strict), (POOLED_KEY, pooled)) if is_set}
     values: dict[str, Any] = {
-        "seen_at": clock.instant(using, now),
+        "seen_at": clock.current_time(using, now),
         "link_away_since": away_since,
         "queues": None if queues is None else list(queues),
         "excluded_queues": list(excluded) or None,
@@ -83,32 +83,32 @@ def announce(
     upsert(Worker, [row], list(values), using=using)
 
 
-def withdraw(name: str, *, using: str) -> None:
+def unregister_worker(name: str, *, using: str) -> None:
     """Delete the row of a worker that ends cleanly."""
     Worker.objects.using(using).filter(name=name).delete()
 
 
-def announce_consumer(
+def register_consumer(
     name: str, *, queues: Sequence[str], busy_for: float | None, unacked: int, using: str
 ) -> None:
     """Insert or update a consumer's row, which shows that it is alive and which queues it consumes."""
     at = clock.read(using)
-    busy_since = None if busy_for is None else clock.after(at, -busy_for)
+    busy_since = None if busy_for is None else clock.add_seconds(at, -busy_for)
     values = {"seen_at": at, "queues": list(queues), "busy_since": busy_since, "unacked": unacked}
     upsert(Consumer, [Consumer(name=name, **values)], list(values), using=using)
 
 
-def withdraw_consumer(name: str, *, using: str) -> None:
+def unregister_consumer(name: str, *, using: str) -> None:
     """Delete the row of a consumer that ends cleanly."""
     Consumer.objects.using(using).filter(name=name).delete()
 
 
-def is_one_database(using: str, other: str, *, name: str) -> bool:
+def is_same_database(using: str, other: str, *, name: str) -> bool:
     """Check whether two aliases are one database, by writing through one and reading through the other.
 
     ``name`` must be an unused worker name. A worker row with that name is inserted and deleted again.
     """
-    announce(
+    register_worker(
         name=name,
         started_at=clock.read(using),
         concurrency=1,
@@ -122,4 +122,4 @@ def is_one_database(using: str, other: str, *, name: str) -> bool:
     try:
         return Worker.objects.using(other).filter(name=name).exists()
     finally:
-        withdraw(name, using=using)
+        unregister_worker(name, using=using)

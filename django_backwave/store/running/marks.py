@@ -18,11 +18,11 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import plan_cache
 
-_INSTANT = InstantField()
+_TIMESTAMP_FIELD = InstantField()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Marked:
+class PriorMarkState:
     """The state of a mark before this attempt. ``first`` is True if the mark didn't exist."""
 
     first: bool
@@ -30,20 +30,20 @@ class Marked:
     result: Any = None
 
 
-def begin(
+def begin_effect(
     key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
-) -> Marked | None:
+) -> PriorMarkState | None:
     """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
-    if put(key, name, overwrite=False, worker=worker, using=using, now=now):
-        return Marked(first=True)
+    if write_mark(key, name, overwrite=False, worker=worker, using=using, now=now):
+        return PriorMarkState(first=True)
     # Not ``first()``: it adds ORDER BY, which would scan all marks on a connection that disables sorts.
     mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
-    if mark is None or not fence.still_held([key], worker, using=using, now=now):
+    if mark is None or not fence.find_still_held([key], worker, using=using, now=now):
         return None
-    return Marked(first=False, done=mark.done_at is not None, result=mark.result)
+    return PriorMarkState(first=False, done=mark.done_at is not None, result=mark.result)
 
 
-def put(
+def write_mark(
     key: AttemptKey,
     name: str,
     *,
@@ -66,17 +66,17 @@ def put(
     values = {**given, "id": key.job_hex, "attempt": key.attempt, "worker": worker, "name": name, "now": now}
     for column in ("begun_at", "until", "now"):
         if values.get(column):
-            values[column] = _INSTANT.get_db_prep_value(values[column], connection)
-    sql = _put_sql(connection.vendor, now is None, overwrite, unless_cancelled, tuple(given))
+            values[column] = _TIMESTAMP_FIELD.get_db_prep_value(values[column], connection)
+    sql = _write_mark_sql(connection.vendor, now is None, overwrite, unless_cancelled, tuple(given))
     if connection.vendor == "postgresql":
-        return bool(plan_cache.write("mark", sql, values, using=using))
+        return bool(plan_cache.execute_write("mark", sql, values, using=using))
     with connection.cursor() as cursor:
         cursor.execute(sql, values)
         return bool(cursor.rowcount)
 
 
 @cache
-def _put_sql(
+def _write_mark_sql(
     vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool, given: tuple[str, ...]
 ) -> str:
     marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
@@ -105,5 +105,5 @@ def _put_sql(
                (job_id, name, begun_at, {", ".join(changing)})
         SELECT j.id, %(name)s, {begun_at}, {", ".join(changing.values())}
           FROM {Job._meta.db_table} j
-         WHERE {fence.guard_of_one(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
+         WHERE {fence.single_job_guard_sql(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
         {lock} {conflict}"""

@@ -23,32 +23,32 @@ from django_backwave.models import Job
 from django_backwave.store import fence
 from django_backwave.store.database import attempt_sessions, clock
 from django_backwave.store.database.errors import (
-    is_unable,
-    lock_timed_out,
-    lost_deadlock,
-    notify_queue_full,
-    one_line,
+    is_connection_error,
+    is_deadlock,
+    is_lock_timeout,
+    is_notify_queue_full,
+    one_line_message,
 )
-from django_backwave.store.database.locking import is_postgres, waiting
-from django_backwave.store.database.open_transactions import begin_with
-from django_backwave.store.database.transactions import committing, when_committed
-from django_backwave.store.settle.settle import complete
+from django_backwave.store.database.locking import is_postgres, lock_rows
+from django_backwave.store.database.open_transactions import begin_with_command
+from django_backwave.store.database.transactions import atomic_write, on_commit_first
+from django_backwave.store.settle.settle import complete_atomic_job
 
 #: The interval between calls of the ``waits`` callback while an atomic job waits for its turn on SQLite.
-ASK_EVERY = 0.1
+WAIT_CALLBACK_SECONDS = 0.1
 
 #: The longest pause between two atomic jobs. It is slightly longer than SQLite's longest sleep between two
 #: tries for its write lock.
-GAP = 0.12
+MAX_GAP_SECONDS = 0.12
 
 #: Limits how long a step's mark waits for the job's row, and how long a frozen worker keeps that row locked.
-LAST_BOUNDS = (
+SET_TIMEOUTS_SQL = (
     "SELECT set_config('lock_timeout', '10s', true), "
     "set_config('idle_in_transaction_session_timeout', '10s', true)"
 )
 
 
-class _Turn:
+class _SQLiteWriterLock:
     """Makes the atomic jobs of a process run one at a time, because SQLite allows only one writer.
 
     Waiting at BEGIN instead would end in "database is locked". After each job, the database is left unlocked
@@ -61,33 +61,33 @@ class _Turn:
         self._free_until = 0.0
 
     @contextmanager
-    def taken(self, waits: Callable[[], object]) -> Iterator[None]:
-        while not self._lock.acquire(timeout=ASK_EVERY):
+    def hold(self, waits: Callable[[], object]) -> Iterator[None]:
+        while not self._lock.acquire(timeout=WAIT_CALLBACK_SECONDS):
             waits()
         try:
             # Cap the sleep, because a test may have frozen the clock at a time far in the future.
-            time.sleep(min(GAP, max(0.0, self._free_until - clock.monotonic())))
+            time.sleep(min(MAX_GAP_SECONDS, max(0.0, self._free_until - clock.monotonic())))
             begun = clock.monotonic()
             try:
                 yield
             finally:
                 ended = clock.monotonic()
-                self._free_until = ended + min(ended - begun, GAP)
+                self._free_until = ended + min(ended - begun, MAX_GAP_SECONDS)
         finally:
             self._lock.release()
 
 
-_turns: dict[str, _Turn] = {}
+_writer_locks: dict[str, _SQLiteWriterLock] = {}
 
 
-def _turn(using: str) -> _Turn:
+def _get_writer_lock(using: str) -> _SQLiteWriterLock:
     """Return the writer lock of an alias. Concurrent callers get the same instance."""
-    return _turns.setdefault(using, _Turn())
+    return _writer_locks.setdefault(using, _SQLiteWriterLock())
 
 
-def turn(using: str, waits: Callable[[], object]) -> AbstractContextManager[None]:
+def sqlite_writer_lock(using: str, waits: Callable[[], object]) -> AbstractContextManager[None]:
     """On SQLite, hold this process's writer lock for an atomic job whose transaction is in a runner."""
-    return _turn(using).taken(waits) if connections[using].vendor == "sqlite" else nullcontext()
+    return _get_writer_lock(using).hold(waits) if connections[using].vendor == "sqlite" else nullcontext()
 
 
 class LeaseGone(Exception):
@@ -98,7 +98,7 @@ class DatabaseBusy(Exception):
     """The transaction could not begin, or the job's row stayed locked: nothing was written."""
 
 
-def cause_of(error: BaseException) -> BaseException:
+def unwrap_busy_error(error: BaseException) -> BaseException:
     """Return the database's error behind a DatabaseBusy, and any other error as it is."""
     return (error.__cause__ or error) if isinstance(error, DatabaseBusy) else error
 
@@ -111,7 +111,7 @@ class CompletionState:
 
 
 @contextmanager
-def completing(
+def atomic_job_transaction(
     completion: CompletionState,
     job: Claimed,
     *,
@@ -131,18 +131,18 @@ def completing(
     block also causes a rollback. After an exception with ``completion.written`` set, only the job's history
     shows whether COMMIT succeeded.
     """
-    with _busy_at_commit(completion), handlers_transaction(using, waits, of=job.key):
-        if not _may_begin(job, worker, using, now):
+    with _raise_busy_if_commit_refused(completion), handler_transaction(using, waits, of=job.key):
+        if not _passes_sqlite_fence(job, worker, using, now):
             raise LeaseGone
-        with kept_open(using):
+        with require_transaction_intact(using):
             yield
-        if not _complete(report(), worker=worker, using=using, now=now):
+        if not _complete_or_raise_busy(report(), worker=worker, using=using, now=now):
             raise LeaseGone
         completion.written = True
 
 
 @contextmanager
-def stepping(
+def atomic_step_transaction(
     job: Claimed,
     write: Callable[[datetime | None], bool],
     *,
@@ -155,40 +155,40 @@ def stepping(
     Raises the same errors as ``atomic_job_transaction``. ``write`` receives the time against which to check
     the lease, or None for the current time.
     """
-    with handlers_transaction(using, waits, of=job.key):
+    with handler_transaction(using, waits, of=job.key):
         # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
         began = clock.read(using) if connections[using].vendor == "sqlite" else None
-        if not _may_begin(job, worker, using, began):
+        if not _passes_sqlite_fence(job, worker, using, began):
             raise LeaseGone
-        with kept_open(using):
+        with require_transaction_intact(using):
             yield
         if is_postgres(using):
             with connections[using].cursor() as cursor:
                 # Check deferred constraints now, so that a violation counts as the step's failure.
                 cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
-        bound(using)
-        with _busy_if_locked():
+        set_row_lock_timeouts(using)
+        with _raise_busy_if_locked():
             if not write(began):
                 raise LeaseGone
 
 
-def bound(using: str) -> None:
+def set_row_lock_timeouts(using: str) -> None:
     """Set timeouts, so that a frozen worker releases its job's row. Call this before locking that row."""
     if is_postgres(using):
         with connections[using].cursor() as cursor:
-            cursor.execute(LAST_BOUNDS)
+            cursor.execute(SET_TIMEOUTS_SQL)
 
 
 def lock_job(job_id: UUID, *, using: str) -> None:
     """Inside a handler's transaction, lock the job's row so that a cancel waits. Raises DatabaseBusy."""
     if connections[using].in_atomic_block:
-        bound(using)
-        with _busy_if_locked():
-            list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
+        set_row_lock_timeouts(using)
+        with _raise_busy_if_locked():
+            list(lock_rows(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
 
 
 @contextmanager
-def handlers_transaction(
+def handler_transaction(
     using: str, waits: Callable[[], object] = lambda: None, *, of: AttemptKey | None = None
 ) -> Iterator[None]:
     """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin.
@@ -196,15 +196,15 @@ def handlers_transaction(
     ``of`` is the attempt after which the transaction is named (see ``attempt_sessions.py``), if any.
     """
     with ExitStack() as writer_lock:
-        writer_lock.enter_context(_own_turn(using, waits))
-        with _begun(using, of):
+        writer_lock.enter_context(_hold_writer_lock(using, waits))
+        with _begin_read_committed(using, of):
             # Release the lock at COMMIT, so that a slow ``on_commit`` callback can't delay other atomic jobs.
-            when_committed(connections[using], writer_lock.close)
+            on_commit_first(connections[using], writer_lock.close)
             yield
 
 
 @contextmanager
-def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
+def _raise_busy_if_commit_refused(completion: CompletionState) -> Iterator[None]:
     """Raise DatabaseBusy if COMMIT is refused for a reason that is not the job's fault.
 
     The reasons: SQLite readers hold a lock, the NOTIFY queue is full, or another cluster node wrote first.
@@ -213,71 +213,71 @@ def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
         yield
     except OperationalError as error:
         applied = getattr(error, "disposition", None) is not Disposition.KNOWN_NOT_APPLIED
-        is_busy = lock_timed_out(error) or notify_queue_full(error) or lost_deadlock(error)
+        is_busy = is_lock_timeout(error) or is_notify_queue_full(error) or is_deadlock(error)
         if applied or not completion.written or not is_busy:
             raise
         completion.written = False
-        raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error
+        raise DatabaseBusy(f"the commit was refused: {one_line_message(error)}") from error
 
 
 @contextmanager
-def _own_turn(using: str, waits: Callable[[], object]) -> Iterator[None]:
+def _hold_writer_lock(using: str, waits: Callable[[], object]) -> Iterator[None]:
     if connections[using].vendor != "sqlite":
         yield
         return
-    with _turn(using).taken(waits):
+    with _get_writer_lock(using).hold(waits):
         yield
 
 
 @contextmanager
-def _begun(using: str, of: AttemptKey | None) -> Iterator[None]:
+def _begin_read_committed(using: str, of: AttemptKey | None) -> Iterator[None]:
     connection = connections[using]
-    with _busy_if_unreachable():
+    with _raise_busy_if_unreachable():
         if not connection.in_atomic_block and not connection.get_autocommit():
             raise NotAtomic(
                 f"Autocommit is off on {using!r}, so there is no transaction to begin and to commit. "
                 "Leave it on."
             )
         if connection.vendor == "mysql":
-            _read_committed(using)  # on MySQL this sets the level of the next transaction
+            _set_read_committed(using)  # on MySQL this sets the level of the next transaction
     with ExitStack() as stack:
-        with _busy_if_unreachable():
-            stack.enter_context(committing(using, durable=True))
+        with _raise_busy_if_unreachable():
+            stack.enter_context(atomic_write(using, durable=True))
         if is_postgres(using):
             # At a stricter isolation level, the job's own heartbeat would always make its completion fail.
-            first = "" if of is None else attempt_sessions.naming(of)
-            with _busy_if_unreachable():
-                if not begin_with(connection, first, level="READ COMMITTED"):
-                    _read_committed(using)
+            first = "" if of is None else attempt_sessions.name_transaction_sql(of)
+            with _raise_busy_if_unreachable():
+                if not begin_with_command(connection, first, level="READ COMMITTED"):
+                    _set_read_committed(using)
         yield
 
 
 @contextmanager
-def _busy_if_unreachable() -> Iterator[None]:
+def _raise_busy_if_unreachable() -> Iterator[None]:
     """Turn a connection error before the handler's start into DatabaseBusy, which counts as no failure."""
     try:
         yield
     except Error as error:
-        if not is_unable(error):
+        if not is_connection_error(error):
             raise
-        raise DatabaseBusy(one_line(error)) from error
+        raise DatabaseBusy(one_line_message(error)) from error
 
 
-def _read_committed(using: str) -> None:
+def _set_read_committed(using: str) -> None:
     """Set the isolation level. This also detects a dead connection before the handler runs."""
     with connections[using].cursor() as cursor:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
 
-def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
+def _passes_sqlite_fence(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
     """On SQLite, check the fence up front. The transaction blocks heartbeats, so the lease may expire."""
     if connections[using].vendor != "sqlite":
         return True
-    return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
+    return fence.held_leases([job.job_id], job.attempt, worker, using=using, now=now).exists()
 
 
 @contextmanager
-def kept_open(using: str) -> Iterator[None]:
+def require_transaction_intact(using: str) -> Iterator[None]:
     """Wrap a handler, and raise NotAtomic if its writes would not commit with the open transaction."""
     connection: Any = connections[using]
     depth = len(connection.savepoint_ids)
@@ -311,18 +311,18 @@ def kept_open(using: str) -> Iterator[None]:
         ) from connection.rollback_exc
 
 
-def _complete(report: Report, *, worker: str, using: str, now: datetime | None) -> bool:
-    with _busy_if_locked():
-        return complete(report, worker=worker, using=using, now=now)
+def _complete_or_raise_busy(report: Report, *, worker: str, using: str, now: datetime | None) -> bool:
+    with _raise_busy_if_locked():
+        return complete_atomic_job(report, worker=worker, using=using, now=now)
 
 
 @contextmanager
-def _busy_if_locked() -> Iterator[None]:
+def _raise_busy_if_locked() -> Iterator[None]:
     try:
         yield
     except OperationalError as error:
-        if lock_timed_out(error) or lost_deadlock(error):
+        if is_lock_timeout(error) or is_deadlock(error):
             raise DatabaseBusy(
-                f"somebody else keeps a row locked that the job's completion needs: {one_line(error)}"
+                f"somebody else keeps a row locked that the job's completion needs: {one_line_message(error)}"
             ) from error
         raise

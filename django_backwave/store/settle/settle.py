@@ -4,7 +4,7 @@ The job's new state, its attempt row and its output commit together with the fen
 The fence lets a write through only while this worker's attempt holds the job's unexpired lease.
 
 A worker sends a ``Report`` for each attempt that has ended. The report becomes a ``Settlement``, which holds
-the values to write. The worker gets back a ``Verdict``, which says whether they were written.
+the values to write. The worker gets back a ``SettleVerdict``, which says whether they were written.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,19 +22,19 @@ from django_backwave.core.outcome import (
     Unroutable,
     path_of_class,
 )
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
 from django_backwave.store import fence, sequences
-from django_backwave.store.claim.claim import claim, sorted_result, with_windows
+from django_backwave.store.claim.claim import add_search_windows, claim, sort_claim_result
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
-from django_backwave.store.common.reactions import react
-from django_backwave.store.common.settlements import CompletionResult, Settlement, settlement_of
+from django_backwave.store.common.reactions import enqueue_reactions
+from django_backwave.store.common.settlements import CompletionResult, Settlement, build_settlement
 from django_backwave.store.database import notify
-from django_backwave.store.database.errors import refuses_data
-from django_backwave.store.database.locking import by_primary_key, skip_locked, writing
-from django_backwave.store.engines import engine
+from django_backwave.store.database.errors import is_data_rejected
+from django_backwave.store.database.locking import force_primary_key, skip_locked, write_transaction
+from django_backwave.store.engines import get_engine
 from django_backwave.store.latches.unblock import unblock_children
 from django_backwave.store.limits import gates
 
@@ -46,7 +46,7 @@ def settle(
     unroutable_grace: float,
     using: str,
     now: datetime | None = None,
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Write the outcomes that the fence lets through, and return a verdict for each report.
 
     A job whose cancel was requested becomes CANCELLED, unless it succeeded (G8). An attempt's tags, and the
@@ -59,22 +59,24 @@ def settle(
     ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
     _update_gates(reports, using, now)
-    ordered = _in_lock_order(reports)
-    verdicts = _resolve_in_doubt(ordered, worker=worker, using=using)
+    ordered = _sort_in_lock_order(reports)
+    verdicts = _resolve_uncertain_commits(ordered, worker=worker, using=using)
     settlements = [
-        settlement_of(report, unroutable_grace=unroutable_grace)
+        build_settlement(report, unroutable_grace=unroutable_grace)
         for report in ordered
         if report.job.key not in verdicts
     ]
     if not settlements:
         return verdicts
     verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
-    _wake_others(settlements, verdicts, using=using)
-    verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
+    _notify_released_jobs(settlements, verdicts, using=using)
+    verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
     # A write without follow-up skips a job that gained its first child after the claim, and that looks like a
     # locked row. So retry the LOCKED reports. ``passed_over`` forces follow-up, which ends this recursion.
     again = [
-        each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
+        each.report._replace(passed_over=True)
+        for each in settlements
+        if verdicts[each.key] is SettleVerdict.LOCKED
     ]
     if again and not _may_need_follow_up(settlements):
         verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
@@ -89,7 +91,7 @@ def settle_and_claim(
     unroutable_grace: float,
     using: str,
     now: datetime | None = None,
-) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+) -> tuple[dict[AttemptKey, SettleVerdict], ClaimResult]:
     """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
 
     Only PostgreSQL has that statement. The statement can't resolve an uncertain commit, unblock children or
@@ -98,42 +100,42 @@ def settle_and_claim(
 
     If this raises, the database may have applied both parts, neither, or only the settle.
     """
-    in_one_statement = engine(using).settle_and_claim
+    in_one_statement = get_engine(using).settle_and_claim
     in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
     settlements = [
-        settlement_of(report, unroutable_grace=unroutable_grace) for report in _in_lock_order(reports)
+        build_settlement(report, unroutable_grace=unroutable_grace) for report in _sort_in_lock_order(reports)
     ]
     if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements):
         _update_gates(reports, using, now)
-        windowed = with_windows(request, using=using, now=now)
+        windowed = add_search_windows(request, using=using, now=now)
         try:
             verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
         except Exception as error:
-            if not refuses_data(error):
+            if not is_data_rejected(error):
                 raise
             # Nothing was written. Fall back to two calls, in which ``settle`` isolates the rejected outcome.
         else:
-            _wake_others(settlements, verdicts, using=using)
-            verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
-            return verdicts, sorted_result(windowed, result)
+            _notify_released_jobs(settlements, verdicts, using=using)
+            verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
+            return verdicts, sort_claim_result(windowed, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, claim(request, worker=worker, using=using, now=now)
 
 
-def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
+def complete_atomic_job(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
     """Write an atomic job's success in the caller's open transaction.
 
     Waits if the job's row is locked. Returns whether the write passed the fence. If it didn't, nothing was
     written, and the caller must roll back. On SQLite the caller must have checked the fence at the start of
     the transaction, because the lease's expiry is not checked here.
     """
-    settlement = settlement_of(report, unroutable_grace=0.0)
-    completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
+    settlement = build_settlement(report, unroutable_grace=0.0)
+    completion = get_engine(using).complete(settlement, worker=worker, using=using, now=now)
     if completion is CompletionResult.HAS_CHILDREN:
-        with by_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
+        with force_primary_key(using):  # otherwise MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
     if report.job.sequence and completion is not CompletionResult.STALE:
-        with by_primary_key(using):
+        with force_primary_key(using):
             sequences.advance([report.job.sequence], using=using, now=now)
     return completion is not CompletionResult.STALE
 
@@ -155,10 +157,12 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
         if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
     )
     gates.close(slowed, using=using, now=now)
-    gates.give_back((each.job for each in reports if each.job.paces and _is_unrun(each)), using=using)
+    gates.refund_starts(
+        (each.job for each in reports if each.job.paces and _never_reached_handler(each)), using=using
+    )
 
 
-def _is_unrun(report: Report) -> bool:
+def _never_reached_handler(report: Report) -> bool:
     outcome = report.outcome
     return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
 
@@ -184,18 +188,20 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
     )
 
 
-def _write(
+def _write_with_follow_up(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Write the outcomes and their follow-up, and return verdicts for the written ones only.
 
     Most batches need no follow-up, and so no outer transaction. The engine then skips jobs with children,
     because the children would stay blocked. ``with_parents`` makes the engine write those jobs too.
     """
     if not _may_need_follow_up(settlements):
-        return engine(using).settle(settlements, worker=worker, using=using, now=now)
-    with writing(using):
-        verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
+        return get_engine(using).settle(settlements, worker=worker, using=using, now=now)
+    with write_transaction(using):
+        verdicts = get_engine(using).settle(
+            settlements, with_parents=True, worker=worker, using=using, now=now
+        )
         written = [each for each in settlements if each.key in verdicts]
         # This ignores jobs that have no children, and jobs that will run again.
         unblock_children(
@@ -206,27 +212,33 @@ def _write(
         )
         if names := [each.report.job.sequence for each in written if each.report.job.sequence]:
             sequences.advance(names, using=using, now=now)
-        applied = [each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED]
+        applied = [each for each in settlements if verdicts.get(each.key) is SettleVerdict.APPLIED]
         if receiving := [each.job_id for each in applied if each.receives]:
             add_ons.call("receiving", receiving, using=using, now=now)
-        react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
+        enqueue_reactions(
+            [each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now
+        )
     return verdicts
 
 
-def _wake_others(
-    settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
+def _notify_released_jobs(
+    settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, SettleVerdict], *, using: str
 ) -> None:
     """Notify idle workers of jobs that are READY again because this worker stops, or had no slot for them."""
-    released = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
-    notify.wake({s.report.job.queue for s in released}, using=using)
+    released = (
+        s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is SettleVerdict.APPLIED
+    )
+    notify.wake_workers({s.report.job.queue for s in released}, using=using)
 
 
-def _in_lock_order(reports: Sequence[Report]) -> list[Report]:
+def _sort_in_lock_order(reports: Sequence[Report]) -> list[Report]:
     """Sort reports by job id. All code locks jobs in that order, which prevents deadlocks."""
     return sorted(reports, key=attrgetter("job.key"))
 
 
-def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> dict[AttemptKey, Verdict]:
+def _resolve_uncertain_commits(
+    reports: Sequence[Report], *, worker: str, using: str
+) -> dict[AttemptKey, SettleVerdict]:
     """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have succeeded.
 
     The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
@@ -236,43 +248,43 @@ def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> 
     if not doubtful:
         return {}
     # A recorded failure is APPLIED: an earlier settle wrote it, and its reply was lost.
-    verdicts = _judge_by_history(doubtful, if_succeeded=Verdict.LANDED, worker=worker, using=using)
-    return {key: verdict for key, verdict in verdicts.items() if verdict is not Verdict.STALE}
+    verdicts = _verdicts_from_history(doubtful, if_succeeded=SettleVerdict.LANDED, worker=worker, using=using)
+    return {key: verdict for key, verdict in verdicts.items() if verdict is not SettleVerdict.STALE}
 
 
 def _write_or_split(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Write a batch. If its data is rejected, write one by one, and record rejected outcomes as failures."""
     try:
-        return _write(settlements, worker=worker, using=using, now=now)
+        return _write_with_follow_up(settlements, worker=worker, using=using, now=now)
     except Exception as error:
-        if not refuses_data(error):
+        if not is_data_rejected(error):
             raise
         if len(settlements) > 1:
             one_by_one = [_write_or_split([s], worker=worker, using=using, now=now) for s in settlements]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
         written = _write_failure(_as_failure(settlements[0], error), worker=worker, using=using, now=now)
         return {
-            key: Verdict.REFUSED if verdict is Verdict.APPLIED else verdict
+            key: SettleVerdict.REFUSED if verdict is SettleVerdict.APPLIED else verdict
             for key, verdict in written.items()
         }
 
 
 def _write_failure(
     settlement: Settlement, *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Write the failure that replaces a rejected outcome. If that is rejected too, write only the job's row.
 
     That happens if someone has manually inserted an attempt row with the same number. Such a row must not
     keep the job RUNNING forever.
     """
     try:
-        return _write([settlement], worker=worker, using=using, now=now)
+        return _write_with_follow_up([settlement], worker=worker, using=using, now=now)
     except Exception as error:
-        if not refuses_data(error):
+        if not is_data_rejected(error):
             raise
-        return _write([settlement.bare()], worker=worker, using=using, now=now)
+        return _write_with_follow_up([settlement.without_extras()], worker=worker, using=using, now=now)
 
 
 def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
@@ -284,45 +296,47 @@ def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
         class_path=path_of_class(kind),
         message=f"{DATA_REFUSED.error.message}: {text}",
     )
-    return settlement_of(
+    return build_settlement(
         settlement.report._replace(outcome=replace(DATA_REFUSED, error=info)), unroutable_grace=0.0
     )
 
 
-def _with_unwritten(
-    verdicts: dict[AttemptKey, Verdict],
+def _add_unwritten_verdicts(
+    verdicts: dict[AttemptKey, SettleVerdict],
     settlements: list[Settlement],
     *,
     worker: str,
     using: str,
     now: datetime | None,
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Add a verdict for each settlement that the engine did not write."""
     rest = [each for each in settlements if each.key not in verdicts]
     if not rest:
         return verdicts
-    return verdicts | _judge_unwritten(rest, worker=worker, using=using, now=now)
+    return verdicts | _verdicts_for_unwritten(rest, worker=worker, using=using, now=now)
 
 
-def _judge_unwritten(
+def _verdicts_for_unwritten(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
+) -> dict[AttemptKey, SettleVerdict]:
     """Return LOCKED for each unwritten settlement whose attempt still holds its lease, and otherwise STALE.
 
     A report with ``sent_before`` may only appear stale, because an earlier write ended the lease and its
     reply was lost. For such a report, the job's history decides.
     """
-    held = fence.still_held([s.key for s in settlements], worker, using=using, now=now)
-    verdicts = {s.key: Verdict.LOCKED if s.key in held else Verdict.STALE for s in settlements}
-    resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is Verdict.STALE]
+    held = fence.find_still_held([s.key for s in settlements], worker, using=using, now=now)
+    verdicts = {s.key: SettleVerdict.LOCKED if s.key in held else SettleVerdict.STALE for s in settlements}
+    resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is SettleVerdict.STALE]
     if resent:
-        verdicts |= _judge_by_history(resent, if_succeeded=Verdict.APPLIED, worker=worker, using=using)
+        verdicts |= _verdicts_from_history(
+            resent, if_succeeded=SettleVerdict.APPLIED, worker=worker, using=using
+        )
     return verdicts
 
 
-def _judge_by_history(
-    keys: list[AttemptKey], *, if_succeeded: Verdict, worker: str, using: str
-) -> dict[AttemptKey, Verdict]:
+def _verdicts_from_history(
+    keys: list[AttemptKey], *, if_succeeded: SettleVerdict, worker: str, using: str
+) -> dict[AttemptKey, SettleVerdict]:
     """Derive verdicts from the attempt rows that earlier writes have left in the history.
 
     An attempt without a row is STALE. It is LOCKED if another transaction has locked its job, because that
@@ -330,10 +344,10 @@ def _judge_by_history(
     """
     verdict_of = {
         AttemptOutcome.SUCCEEDED.value: if_succeeded,
-        AttemptOutcome.CANCELLED.value: Verdict.CANCELLED,
+        AttemptOutcome.CANCELLED.value: SettleVerdict.CANCELLED,
     }
     job_ids = [key.job_id for key in keys]
-    with writing(using):
+    with write_transaction(using):
         jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
         locked_here = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
         locked_by_others = set(jobs.values_list("pk", flat=True)) - locked_here
@@ -345,7 +359,10 @@ def _judge_by_history(
             .values_list("job_id", "number", "outcome")
         )
         recorded = {
-            AttemptKey(job_id, n): verdict_of.get(outcome, Verdict.APPLIED) for job_id, n, outcome in rows
+            AttemptKey(job_id, n): verdict_of.get(outcome, SettleVerdict.APPLIED)
+            for job_id, n, outcome in rows
         }
-    unrecorded = {key: Verdict.LOCKED if key.job_id in locked_by_others else Verdict.STALE for key in keys}
+    unrecorded = {
+        key: SettleVerdict.LOCKED if key.job_id in locked_by_others else SettleVerdict.STALE for key in keys
+    }
     return {key: recorded.get(key, verdict) for key, verdict in unrecorded.items()}

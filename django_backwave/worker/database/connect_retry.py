@@ -14,7 +14,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import load_backend
 
 from django_backwave import system
-from django_backwave.store.database.errors import NoRoom, is_full, may_be_full, one_line
+from django_backwave.store.database.errors import NoRoom, is_server_full, may_be_server_full, one_line_message
 from django_backwave.worker import clock
 from django_backwave.worker.database import (
     connect_timeout,
@@ -23,20 +23,20 @@ from django_backwave.worker.database import (
     shortage,
     slot_connections,
 )
-from django_backwave.worker.database.connect_timeout import Patience
-from django_backwave.worker.database.connections import answers
-from django_backwave.worker.database.external_pooler import Opener
-from django_backwave.worker.database.sessions import is_own
+from django_backwave.worker.database.connect_timeout import ConnectWait
+from django_backwave.worker.database.connections import is_usable
+from django_backwave.worker.database.external_pooler import ConnectionOpener
+from django_backwave.worker.database.sessions import is_worker_connection
 from django_backwave.worker.database.shortage import Refusal
 
 #: After waiting this long for another slot's connection, a slot asks for an idle connection to be closed.
-ROOM_AFTER = 2.0
+ASK_FOR_ROOM_AFTER_SECONDS = 2.0
 
 #: Handlers wait only for these aliases, so that a full but less important database can't block all slots.
-waited_for = {DEFAULT_DB_ALIAS}
+retried_aliases = {DEFAULT_DB_ALIAS}
 
 #: In a runner, the function that forwards refusals to the worker, which knows about the other slots.
-_report: Callable[[Refusal], None] | None = None
+_forward_refusal: Callable[[Refusal], None] | None = None
 
 
 @cache
@@ -45,115 +45,128 @@ def install() -> None:
 
     Django has no hook before a connect, so this wraps the method by which each backend opens a connection.
     """
-    system.at_fork(after_in_child=_forget_parent)
+    system.at_fork(after_in_child=_reset_after_fork)
     for engine in {settings["ENGINE"] for settings in connections.settings.values()}:
         backend = load_backend(engine).DatabaseWrapper
         if backend.vendor in ("postgresql", "mysql"):
-            backend.get_new_connection = _wrapped(backend, backend.get_new_connection)
+            backend.get_new_connection = _with_connect_retry(backend, backend.get_new_connection)
 
 
-def report_to(worker: Callable[[Refusal], None] | None) -> None:
+def forward_refusals_to(worker: Callable[[Refusal], None] | None) -> None:
     """In a runner, set the function that forwards refusals to the worker."""
-    global _report
-    _report = worker
+    global _forward_refusal
+    _forward_refusal = worker
 
 
-def refused(refusal: Refusal, waiter: slot_connections.Waiter | None = None) -> None:
+def handle_refusal(refusal: Refusal, waiter: slot_connections.ConnectionWaiter | None = None) -> None:
     """In the worker, log a refusal, and make room if the waiting thread asks for that."""
-    shortage.log(refusal)
+    shortage.log_first_refusal(refusal)
     if refusal.room_since is not None:
         slot_connections.ask_for_room(refusal.room_since, waiter)
 
 
-def _wrapped(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
+def _with_connect_retry(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(connect)
     def get_new_connection(connection: Any, conn_params: dict[str, Any]) -> Any:
         # A pool does its own waiting, and a subclass of the backend has its own wrapper.
         if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
             return connect(connection, conn_params)
-        waits = is_own(connection) or connection.alias in waited_for
-        slot_connections.note(connection, conn_params if waits else None)
-        leaked_connections.note(connection)
-        with closing(Opener(connection, partial(connect, connection, conn_params))) as opener:
-            return _open(connection, conn_params, opener) if waits else opener.open(within=None)
+        waits = is_worker_connection(connection) or connection.alias in retried_aliases
+        slot_connections.record_connect_params(connection, conn_params if waits else None)
+        leaked_connections.record_opening_thread(connection)
+        with closing(ConnectionOpener(connection, partial(connect, connection, conn_params))) as opener:
+            return _connect_with_retry(connection, conn_params, opener) if waits else opener.open(within=None)
 
     return get_new_connection
 
 
-def _open(connection: Any, params: dict[str, Any], opener: Opener) -> Any:
+def _connect_with_retry(connection: Any, params: dict[str, Any], opener: ConnectionOpener) -> Any:
     """Return a raw connection. Raises the server's refusal when the wait times out, or Stopped."""
-    alias, comes_first, began = connection.alias, is_own(connection), clock.monotonic()
-    wait = connect_timeout.current.get() or Patience(
-        connect_timeout.BRIEF if comes_first else connect_timeout.LONG
+    alias, comes_first, began = connection.alias, is_worker_connection(connection), clock.monotonic()
+    wait = connect_timeout.current.get() or ConnectWait(
+        connect_timeout.BRIEF_SECONDS if comes_first else connect_timeout.LONG_SECONDS
     )
     if not wait.seconds:
-        return _confirmed(opener.open(), alias)
-    waiter = slot_connections.Waiter(alias, params, began - wait.head_start)
+        return _keep_unless_reserved(opener.open(), alias)
+    waiter = slot_connections.ConnectionWaiter(alias, params, began - wait.head_start)
     while True:
-        if (raw := slot_connections.take_idle(waiter)) is not None and _works(raw, connection):
+        if (raw := slot_connections.take_idle(waiter)) is not None and _is_raw_usable(raw, connection):
             return raw
-        is_last = _is_over(wait, connection, clock.monotonic() - began)
-        may_try = is_last or comes_first or opener.is_held or _may_try(alias)
-        if may_try and (raw := _try(opener, waiter, is_last=is_last, comes_first=comes_first)) is not None:
+        is_last = _should_give_up(wait, connection, clock.monotonic() - began)
+        may_try = is_last or comes_first or opener.is_waiting_at_pooler or _may_try_connect(alias)
+        if (
+            may_try
+            and (raw := _try_connect(opener, waiter, is_last=is_last, comes_first=comes_first)) is not None
+        ):
             return raw
-        if (raw := slot_connections.wait_for_hand_over(waiter)) is not None and _works(raw, connection):
+        if (raw := slot_connections.wait_for_hand_over(waiter)) is not None and _is_raw_usable(
+            raw, connection
+        ):
             return raw
         wait.stop_if_requested()
 
 
-def _try(opener: Opener, waiter: slot_connections.Waiter, *, is_last: bool, comes_first: bool) -> Any:
+def _try_connect(
+    opener: ConnectionOpener, waiter: slot_connections.ConnectionWaiter, *, is_last: bool, comes_first: bool
+) -> Any:
     """Return a new connection, or None if the server is full and this was not the last try."""
     try:
-        return _confirmed(opener.open(), waiter.alias)
+        return _keep_unless_reserved(opener.open(), waiter.alias)
     except Exception as error:
-        if not (is_full(error) or may_be_full(error)):
+        if not (is_server_full(error) or may_be_server_full(error)):
             raise
         if is_last:
             raise NoRoom(*error.args) from error
-        _note_refusal(waiter, one_line(error), comes_first=comes_first)
+        _record_refusal(waiter, one_line_message(error), comes_first=comes_first)
     return None
 
 
-def _is_over(wait: Patience, connection: Any, waited: float) -> bool:
+def _should_give_up(wait: ConnectWait, connection: Any, waited: float) -> bool:
     """Whether the wait has timed out. A slot that holds another connection may deadlock, so it waits less."""
     return waited >= wait.seconds or (
-        waited >= connect_timeout.LONG and slot_connections.slot_holds_another(connection)
+        waited >= connect_timeout.LONG_SECONDS and slot_connections.slot_holds_another(connection)
     )
 
 
-def _may_try(alias: str) -> bool:
-    return not reserved.current.are_missing() and shortage.takes_turn_to_try(alias)
+def _may_try_connect(alias: str) -> bool:
+    return not reserved.current.is_confirmation_overdue() and shortage.take_turn_to_connect(alias)
 
 
-def _confirmed(raw: Any, alias: str) -> Any:
+def _keep_unless_reserved(raw: Any, alias: str) -> Any:
     """Return a new connection. If the poller or the heartbeat may need its place, close it and raise."""
-    if shortage.is_acute() and not reserved.current.is_answered_here() and not reserved.current.confirm():
+    if (
+        shortage.was_refused_recently()
+        and not reserved.current.is_poller_or_heartbeat()
+        and not reserved.current.confirm()
+    ):
         raw.close()
         raise NoRoom("too many connections: the worker keeps the last ones for its own threads")
-    shortage.granted(alias)
+    shortage.record_connect(alias)
     return raw
 
 
-def _note_refusal(waiter: slot_connections.Waiter, error: str, *, comes_first: bool) -> None:
+def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, comes_first: bool) -> None:
     """Record a refusal, and ask for room if the wait has been long enough.
 
     The worker's own threads ask immediately, because without them leases expire and no slot gets a job.
     """
-    shortage.refused(waiter.alias, comes_first=comes_first)
-    since = -math.inf if comes_first else slot_connections.oldest_wait(waiter)
-    refusal = Refusal(waiter.alias, error, since if clock.monotonic() - since >= ROOM_AFTER else None)
-    if _report is None:
-        refused(refusal, waiter)
+    shortage.record_refusal(waiter.alias, comes_first=comes_first)
+    since = -math.inf if comes_first else slot_connections.oldest_wait_started_at(waiter)
+    refusal = Refusal(
+        waiter.alias, error, since if clock.monotonic() - since >= ASK_FOR_ROOM_AFTER_SECONDS else None
+    )
+    if _forward_refusal is None:
+        handle_refusal(refusal, waiter)
     else:
-        _report(refusal)
+        _forward_refusal(refusal)
 
 
-def _works(raw: Any, connection: Any) -> bool:
+def _is_raw_usable(raw: Any, connection: Any) -> bool:
     """Test a connection that was handed over, because it may have died while its slot was idle."""
     connection.connection = raw
     try:
         with suppress(Exception):
-            if answers(connection):
+            if is_usable(connection):
                 return True
     finally:
         connection.connection = None
@@ -162,8 +175,8 @@ def _works(raw: Any, connection: Any) -> bool:
     return False
 
 
-def _forget_parent() -> None:
-    report_to(None)
-    reserved.current = reserved.Confirmations()
+def _reset_after_fork() -> None:
+    forward_refusals_to(None)
+    reserved.current = reserved.ConnectionConfirmations()
     for module in (slot_connections, leaked_connections, shortage):
-        module.forget()
+        module.reset_after_fork()

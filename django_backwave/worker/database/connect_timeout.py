@@ -12,17 +12,17 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
 
 #: The wait for the worker's own threads, and for a job that has not started and can go to another worker.
-BRIEF = 5.0
+BRIEF_SECONDS = 5.0
 
 #: The wait for application code that may hold another connection. If that is the server's last connection,
 #: the wait is a deadlock.
-LONG = 60.0
+LONG_SECONDS = 60.0
 
 #: The wait for a handler that holds no connection, and so can't deadlock.
-LONGEST = 600.0
+MAX_SECONDS = 600.0
 
 
-class Patience(NamedTuple):
+class ConnectWait(NamedTuple):
     """How many ``seconds`` a connect may wait.
 
     A stop request on ``switch`` ends the wait early. ``head_start`` moves the waiter up in the line, as if it
@@ -40,7 +40,7 @@ class Patience(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Slot:
+class SlotIdentity:
     """Identifies one slot. For a sync slot, ``thread`` is its thread and ``ended`` counts its attempts."""
 
     thread: threading.Thread | None = None
@@ -48,28 +48,28 @@ class Slot:
 
 
 #: Try once, and don't take a connection from any slot.
-NONE = Patience(0.0)
+NO_WAIT = ConnectWait(0.0)
 
 #: The wait in this context. None in a thread without the worker's context, such as one a handler started.
-current: ContextVar[Patience | None] = ContextVar("backwave_patience", default=None)
+current: ContextVar[ConnectWait | None] = ContextVar("backwave_patience", default=None)
 
 #: The current slot. All threads that work for one slot see the same object.
-slot: ContextVar[Slot | None] = ContextVar("backwave_slot", default=None)
+slot: ContextVar[SlotIdentity | None] = ContextVar("backwave_slot", default=None)
 
-_FIRST_TRY = Patience(BRIEF)
+_FIRST_TRY = ConnectWait(BRIEF_SECONDS)
 
 
-def before_start(job: Claimed) -> Patience:
+def for_unstarted_job(job: Claimed) -> ConnectWait:
     """Return the wait for a job that has not started yet.
 
     Each earlier hand-back gives the job a head start. Otherwise running handlers would always come first.
     """
     hand_backs = job.attempt - 1 - job.failures
-    return Patience(BRIEF, head_start=hand_backs * BRIEF) if hand_backs > 0 else _FIRST_TRY
+    return ConnectWait(BRIEF_SECONDS, head_start=hand_backs * BRIEF_SECONDS) if hand_backs > 0 else _FIRST_TRY
 
 
 @contextmanager
-def of(patience: Patience) -> Iterator[None]:
+def override(patience: ConnectWait) -> Iterator[None]:
     """Use the given wait for all connects within the block."""
     token = current.set(patience)
     try:

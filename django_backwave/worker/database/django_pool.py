@@ -12,10 +12,10 @@ from django.db import connections
 
 
 @contextmanager
-def left_out() -> Iterator[None]:
+def pools_disabled() -> Iterator[None]:
     """Close this process's pools, and open plain connections within the block."""
     pool_options = {}
-    for connection in _pooled():
+    for connection in _pooled_connections():
         connections[connection.alias].close()
         connection.close_pool()
         pool_options[connection.alias] = connection.settings_dict["OPTIONS"]["pool"]
@@ -30,14 +30,14 @@ def left_out() -> Iterator[None]:
             connections.settings[alias]["OPTIONS"]["pool"] = pool
 
 
-def renew() -> None:
+def drain_pools() -> None:
     """Replace the idle connections in all pools. A consumer's process may have pools."""
-    for connection in _pooled():
+    for connection in _pooled_connections():
         if not connection.pool.closed:
             getattr(connection.pool, "drain", connection.close_pool)()  # ``drain`` needs psycopg-pool 3.3
 
 
-def _pooled() -> list[Any]:
+def _pooled_connections() -> list[Any]:
     # Create new wrappers, because the wrappers of the worker's own threads bypass the pool.
     aliases = [alias for alias, settings in connections.settings.items() if settings["OPTIONS"].get("pool")]
     return [each for each in map(connections.create_connection, aliases) if each.vendor == "postgresql"]

@@ -10,79 +10,81 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django_backwave.store.database.drivers import unwrapped
+from django_backwave.store.database.drivers import unwrap_connection
 from django_backwave.store.database.errors import NoRoom
-from django_backwave.store.database.transactions import session_of
-from django_backwave.store.database.unresponsive import shut
+from django_backwave.store.database.transactions import read_session_pid_and_age
+from django_backwave.store.database.unresponsive import shutdown_socket
 from django_backwave.worker import clock
-from django_backwave.worker.suppress_tracing import own_thread
+from django_backwave.worker.suppress_tracing import untraced_thread
 
 #: If a new connection's first query takes longer, the pooler counts as full.
-ANSWER_IN = 2.0
+FIRST_QUERY_TIMEOUT_SECONDS = 2.0
 
 #: The aliases without a pooler. Their connections need no test query.
-_direct: set[str] = set()
+_direct_aliases: set[str] = set()
 
 #: The aliases behind a pooler: a new connection got a server session that was older than the connection.
-pooled: set[str] = set()
+pooled_aliases: set[str] = set()
 
 
-class Opener:
+class ConnectionOpener:
     """Opens one connection. If a pooler delays it, it keeps its place in the pooler's queue between tries."""
 
     def __init__(self, connection: Any, connect: Callable[[], Any]) -> None:
         self._connection, self._connect = connection, connect
-        self._held: tuple[Any, Future[None]] | None = None  # the raw connection, and its first query
+        self._pending: tuple[Any, Future[None]] | None = None  # the raw connection, and its first query
 
     @property
-    def is_held(self) -> bool:
+    def is_waiting_at_pooler(self) -> bool:
         """Whether the first query had not yet returned at the last try."""
-        return self._held is not None
+        return self._pending is not None
 
-    def open(self, *, within: float | None = ANSWER_IN) -> Any:
+    def open(self, *, within: float | None = FIRST_QUERY_TIMEOUT_SECONDS) -> Any:
         """Return a raw connection. Raises NoRoom if a pooler delays it for over ``within`` seconds."""
         alias = self._connection.alias
-        if self._connection.vendor != "postgresql" or alias in _direct:
+        if self._connection.vendor != "postgresql" or alias in _direct_aliases:
             return self._connect()
-        if self._held is None:
+        if self._pending is None:
             began, answer = clock.monotonic(), Future[None]()
             raw = self._connect()
-            self._held = raw, answer
-            own_thread("first-query", partial(_ask, raw, answer, alias=alias, began=began)).start()
+            self._pending = raw, answer
+            untraced_thread(
+                "first-query", partial(_detect_pooler, raw, answer, alias=alias, began=began)
+            ).start()
             wait([answer], within)
-        raw, answer = self._held
+        raw, answer = self._pending
         if not answer.done():
             raise NoRoom("too many connections: the pooler has no free session, and holds the first query")
-        self._held = None
+        self._pending = None
         answer.result()
         return raw
 
     def close(self) -> None:
         """Close the connection if it is still waiting at the pooler."""
-        if self._held is not None:
-            raw, answer = self._held
-            shut(raw)
-            wait([answer], ANSWER_IN)
+        if self._pending is not None:
+            raw, answer = self._pending
+            shutdown_socket(raw)
+            wait([answer], FIRST_QUERY_TIMEOUT_SECONDS)
             with suppress(Exception):
                 raw.close()
 
 
-def _ask(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
+def _detect_pooler(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
     """Run a connection's first query, and record whether the alias is direct or pooled."""
     try:
-        unwrapped(raw).autocommit = True  # Django sets the configured value afterwards
+        unwrap_connection(raw).autocommit = True  # Django sets the configured value afterwards
         try:
-            pid, age = session_of(raw)
+            pid, age = read_session_pid_and_age(raw)
         finally:
             with suppress(Exception):  # on a lost connection, this error would hide the pooler's own
                 raw.rollback()  # a no-op, unless an unknown wrapper didn't pass ``autocommit`` on
         if pid == raw.info.backend_pid:
-            _direct.add(alias)
+            _direct_aliases.add(alias)
         elif age > clock.monotonic() - began:  # a different pid is no proof: plain proxies may fake it too
-            pooled.add(alias)
+            pooled_aliases.add(alias)
     except Exception as error:
         if raw.closed:
             answer.set_exception(error)
             return
-        _direct.add(alias)  # the server has replied, but doesn't permit the query
+        _direct_aliases.add(alias)  # the server has replied, but doesn't permit the query
     answer.set_result(None)

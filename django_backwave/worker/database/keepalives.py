@@ -12,19 +12,19 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from django_backwave import system
-from django_backwave.store.database.timeouts import probe_client
-from django_backwave.store.database.unresponsive import socket_of
+from django_backwave.store.database.timeouts import enable_server_keepalives
+from django_backwave.store.database.unresponsive import duplicate_socket
 from django_backwave.worker import clock
-from django_backwave.worker.database.sessions import KEEPALIVE
+from django_backwave.worker.database.sessions import KEEPALIVE_SECONDS
 
 #: After this long without a response, client and server each drop the connection.
-SILENCE = 30
+DEAD_PEER_SECONDS = 30
 
 #: The first probe is sent after one interval.
-_PROBES = SILENCE // KEEPALIVE - 1
+_PROBE_COUNT = DEAD_PEER_SECONDS // KEEPALIVE_SECONDS - 1
 
 #: How often sockets are checked for data that the server doesn't acknowledge.
-_CHECK_EVERY = 1.0
+_CHECK_INTERVAL_SECONDS = 1.0
 
 
 class _Socket(NamedTuple):
@@ -42,7 +42,7 @@ class _Socket(NamedTuple):
 
 #: The sockets on which ``enable`` has set keepalives. Sockets are stored instead of connections, because
 #: mysqlclient locks a connection during a query.
-_watched: set[_Socket] = set()
+_watched_sockets: set[_Socket] = set()
 
 _checked_at = -math.inf
 
@@ -54,31 +54,31 @@ def enable(connection: Any) -> None:
     and with mysqlclient.
     """
     raw = connection.connection
-    if (twin := socket_of(raw)) is None:
+    if (twin := duplicate_socket(raw)) is None:
         return
     with twin:
-        if not system.keep_alive(twin, every=KEEPALIVE, probes=_PROBES):
+        if not system.keep_alive(twin, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT):
             return
-        _watched.add(_Socket(raw.fileno(), os.fstat(twin.fileno()).st_ino))
+        _watched_sockets.add(_Socket(raw.fileno(), os.fstat(twin.fileno()).st_ino))
     if connection.vendor == "postgresql" and connection.autocommit:
-        probe_client(connection, every=KEEPALIVE, probes=_PROBES)
+        enable_server_keepalives(connection, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT)
 
 
 def cut_unacknowledged() -> None:
     """Shut down sockets whose data the server doesn't acknowledge. Call this often, outside any handler."""
     global _checked_at
-    if clock.monotonic() - _checked_at < _CHECK_EVERY:
+    if clock.monotonic() - _checked_at < _CHECK_INTERVAL_SECONDS:
         return
     _checked_at = clock.monotonic()
-    for each in _watched.copy():
+    for each in _watched_sockets.copy():
         if not each.is_open():
-            _watched.discard(each)
+            _watched_sockets.discard(each)
             continue
-        with suppress(OSError), system.twin_socket(each.descriptor) as twin:
-            if system.is_unacknowledged(twin, seconds=SILENCE) and each.is_open():
+        with suppress(OSError), system.duplicate_socket(each.descriptor) as twin:
+            if system.is_unacknowledged(twin, seconds=DEAD_PEER_SECONDS) and each.is_open():
                 twin.shutdown(socket.SHUT_RDWR)
 
 
-def forget() -> None:
+def reset_after_fork() -> None:
     """Forget all sockets in a forked child, because they belong to the parent."""
-    _watched.clear()
+    _watched_sockets.clear()

@@ -14,67 +14,73 @@ from weakref import WeakKeyDictionary
 from asgiref.sync import SyncToAsync
 from django.db import connections
 
-from django_backwave.store.database.unresponsive import shut
+from django_backwave.store.database.unresponsive import shutdown_socket
 from django_backwave.worker.database import connect_timeout
-from django_backwave.worker.database.connections import of_all_threads
+from django_backwave.worker.database.connections import connections_of_all_threads
 
 #: The thread that has opened each connection.
-_threads: WeakKeyDictionary[Any, threading.Thread] = WeakKeyDictionary()
+_opening_threads: WeakKeyDictionary[Any, threading.Thread] = WeakKeyDictionary()
 
 #: For each connection in a thread that is not a slot's: the slots that have used it, each with the value of
 #: its ``ended`` counter at that time.
-_users: WeakKeyDictionary[Any, dict[connect_timeout.Slot, int]] = WeakKeyDictionary()
+_using_slots: WeakKeyDictionary[Any, dict[connect_timeout.SlotIdentity, int]] = WeakKeyDictionary()
 
 _closing: Future[None] | None = None
 
 
-def note(connection: Any) -> None:
+def record_opening_thread(connection: Any) -> None:
     """Record that the current thread is opening this connection."""
-    thread = _threads[connection] = threading.current_thread()
+    thread = _opening_threads[connection] = threading.current_thread()
     slot = connect_timeout.slot.get()
-    if slot is not None and slot.thread not in (None, thread) and connection not in _users:
-        _users[connection] = {slot: slot.ended}
+    if slot is not None and slot.thread not in (None, thread) and connection not in _using_slots:
+        _using_slots[connection] = {slot: slot.ended}
         # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
-        connection.execute_wrappers.insert(0, _note_user)
+        connection.execute_wrappers.insert(0, _record_using_slot)
 
 
 def close_unused() -> None:
     """Close the connections whose threads or handlers have ended. A running handler keeps its session."""
     global _closing
-    for connection in of_all_threads():
-        if connection.connection is None or connection not in _threads or connection.allow_thread_sharing:
+    for connection in connections_of_all_threads():
+        if (
+            connection.connection is None
+            or connection not in _opening_threads
+            or connection.allow_thread_sharing
+        ):
             continue
-        if not _threads[connection].is_alive():
+        if not _opening_threads[connection].is_alive():
             raw, connection.connection = connection.connection, None
             with suppress(Exception):
                 raw.close()
         elif _is_unused(connection) and (_closing is None or _closing.done()):
-            _closing = SyncToAsync.single_thread_executor.submit(_close_here)
+            _closing = SyncToAsync.single_thread_executor.submit(_close_unused_in_this_thread)
 
 
-def cut_those_of(thread: threading.Thread) -> None:
+def cut_connections_of(thread: threading.Thread) -> None:
     """Shut down the connections of a hung thread that has been abandoned."""
-    for connection in of_all_threads():
-        if _threads.get(connection) is thread:
-            shut(connection.connection)
+    for connection in connections_of_all_threads():
+        if _opening_threads.get(connection) is thread:
+            shutdown_socket(connection.connection)
 
 
-def forget() -> None:
+def reset_after_fork() -> None:
     """Forget all threads in a forked child. They look dead there, but still use their connections."""
-    _threads.clear()
+    _opening_threads.clear()
 
 
-def _note_user(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _record_using_slot(
+    run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
     if (slot := connect_timeout.slot.get()) is not None:
-        _users[context["connection"]][slot] = slot.ended
+        _using_slots[context["connection"]][slot] = slot.ended
     return run(sql, params, many, context)
 
 
 def _is_unused(connection: Any) -> bool:
-    users = _users.get(connection)
+    users = _using_slots.get(connection)
     return users is not None and all(slot.ended > ended for slot, ended in list(users.items()))
 
 
-def _close_here() -> None:
+def _close_unused_in_this_thread() -> None:
     for connection in filter(_is_unused, connections.all(initialized_only=True)):
         connection.close()

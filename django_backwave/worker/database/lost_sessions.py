@@ -13,12 +13,12 @@ from django.db import DatabaseError
 from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.drivers import unwrapped
+from django_backwave.store.database.drivers import unwrap_connection
 
 logger = get_logger("worker")
 
 
-class _Opened(NamedTuple):
+class _OpenedSession(NamedTuple):
     """A raw connection and its session id. The id is stored because a lost connection can't be queried."""
 
     raw: Any
@@ -26,10 +26,10 @@ class _Opened(NamedTuple):
 
 
 #: The latest session of each Django connection.
-_opened: WeakKeyDictionary[Any, _Opened] = WeakKeyDictionary()
+_opened: WeakKeyDictionary[Any, _OpenedSession] = WeakKeyDictionary()
 
 #: For each Django connection, the attempt that ran its last transaction, and that transaction's session.
-_last_transaction: WeakKeyDictionary[Any, tuple[AttemptKey, _Opened]] = WeakKeyDictionary()
+_last_transaction: WeakKeyDictionary[Any, tuple[AttemptKey, _OpenedSession]] = WeakKeyDictionary()
 
 _handler_has_forked = False
 
@@ -46,15 +46,17 @@ def record_fork() -> None:
     _handler_has_forked = True
 
 
-def end_previous(connection: Any) -> None:
+def end_previous_session(connection: Any) -> None:
     """After a reconnect, end the previous connection's session if that connection was lost."""
-    _opened[connection] = _Opened(unwrapped(connection.connection), attempt_sessions.session_id(connection))
+    _opened[connection] = _OpenedSession(
+        unwrap_connection(connection.connection), attempt_sessions.session_id(connection)
+    )
     if connection not in _last_transaction or not connection.autocommit:
         return
     key, previous = _last_transaction.pop(connection)
     if _may_be_lost(previous.raw, connection.vendor):
         with suppress(DatabaseError):  # a lasting error will also hit the caller's next statement
-            _end(key, previous.session, connection)
+            _end_lost_session(key, previous.session, connection)
         _last_transaction.pop(connection, None)  # ending the session has recorded another transaction
 
 
@@ -65,13 +67,13 @@ def _may_be_lost(raw: Any, vendor: str) -> bool:
     return not getattr(raw, "open", False)  # MySQL Connector/Python lacks the attribute
 
 
-def _end(key: AttemptKey, lost: int, connection: Any) -> None:
-    named = attempt_sessions.find([key], using=connection.alias)
+def _end_lost_session(key: AttemptKey, lost: int, connection: Any) -> None:
+    named = attempt_sessions.find_sessions([key], using=connection.alias)
     # Behind a pooler the session ids differ, so fall back to the name if no other connection uses it. Check
     # that after the query, so that ``named`` can't contain a transaction that the check has missed.
     if lost not in named and len(named) == 1 and not _is_name_shared(key):
         [lost] = named
-    if lost in named and attempt_sessions.end([key], using=connection.alias, only=lost):
+    if lost in named and attempt_sessions.terminate_sessions([key], using=connection.alias, only=lost):
         logger.info(
             "action=lost_session_ended job=%s database=%s session=%s: the handler's connection was lost, and "
             "the server still had its transaction",

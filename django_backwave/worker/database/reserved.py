@@ -17,13 +17,13 @@ from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_if_dead
 
 #: How long a thread with a new connection waits for the confirmations.
-WITHIN = 1.0
+CONFIRM_TIMEOUT_SECONDS = 1.0
 
 #: How often the waiting thread checks for them.
-LOOK_EVERY = 0.01
+CONFIRM_POLL_SECONDS = 0.01
 
 
-class Confirmations:
+class ConnectionConfirmations:
     """Lets other threads ask the poller and the heartbeat to confirm that each has a working connection."""
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
@@ -37,13 +37,13 @@ class Confirmations:
         since = self._asked_at = clock.monotonic()
         self._wake()
         while self.confirmed_at() < since:
-            if clock.monotonic() - since >= WITHIN:
+            if clock.monotonic() - since >= CONFIRM_TIMEOUT_SECONDS:
                 self._missed_at = since
                 return False
-            time.sleep(LOOK_EVERY)
+            time.sleep(CONFIRM_POLL_SECONDS)
         return True
 
-    def are_missing(self) -> bool:
+    def is_confirmation_overdue(self) -> bool:
         """Whether the poller or the heartbeat has missed a confirmation, and has not confirmed since."""
         return self.confirmed_at() < self._missed_at
 
@@ -51,11 +51,11 @@ class Confirmations:
         """Return the time of the older of the two threads' latest confirmations."""
         return min(list(self._answers.values()), default=math.inf)
 
-    def is_answered_here(self) -> bool:
+    def is_poller_or_heartbeat(self) -> bool:
         """Whether the current thread is the poller or the heartbeat."""
         return threading.get_ident() in self._answers
 
-    def answer(self, using: str) -> None:
+    def confirm_if_asked(self, using: str) -> None:
         """If a confirmation was requested, test this thread's connection, reconnect if needed, and confirm.
 
         The poller and the heartbeat call this in each round.
@@ -69,11 +69,11 @@ class Confirmations:
 
 
 #: The instance for this process. In a runner, it is a subclass that asks the worker.
-current = Confirmations()
+current = ConnectionConfirmations()
 
 
 @contextmanager
-def in_use(confirmations: Confirmations) -> Iterator[None]:
+def override(confirmations: ConnectionConfirmations) -> Iterator[None]:
     """Set ``current`` to the given instance within the block."""
     global current
     before, current = current, confirmations

@@ -19,14 +19,14 @@ from django.dispatch import receiver
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout
-from django_backwave.worker.database.connections import drop_if_dead, in_use
+from django_backwave.worker.database.connections import drop_if_dead, open_in_this_thread
 
 #: If an attempt's first query comes later than this, the server may have closed the idle connection.
-LATE = 1.0
+LATE_FIRST_USE_SECONDS = 1.0
 
 #: Matches a statement whose effect outlasts its transaction, after any leading comments. ``SQL('`` starts a
 #: statement that psycopg has composed. The store's own PREPARE and ``innodb_lock_wait`` are exempt.
-_CHANGES = re.compile(
+_SESSION_CHANGING_STATEMENT = re.compile(
     r"""(?:^|;|SQL\(['"]) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
         (?: SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
           | CREATE\s+(?:OR\s+REPLACE\s+)?(?:(?:LOCAL|GLOBAL)\s+)?TEMP
@@ -36,56 +36,58 @@ _CHANGES = re.compile(
 )
 
 #: Matches a temporary table or a MySQL variable in the middle of a statement, which must be in lowercase.
-_CHANGES_INSIDE = re.compile(r"\binto\s+(?:(?:local\s+|global\s+)?temp(?:orary)?\s|@)|\bpg_temp\b|@\w+\s*:=")
+_SESSION_CHANGING_CLAUSE = re.compile(
+    r"\binto\s+(?:(?:local\s+|global\s+)?temp(?:orary)?\s|@)|\bpg_temp\b|@\w+\s*:="
+)
 
 #: Matches a call of ``set_config`` whose ``is_local`` is true or a placeholder. The group is the placeholder.
-_SETS_LOCALLY = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|(%s|%\(\w+\)s))\s*\)")
+_LOCAL_SET_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|(%s|%\(\w+\)s))\s*\)")
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     def __init__(self) -> None:
         self.is_slot = False
         self.began_at = 0.0
-        self.runs = False  # true between ``begin_tracking`` and ``end_tracking``
-        self.is_ours = False  # true inside ``untracked``
+        self.is_tracking = False  # true between ``begin_tracking`` and ``end_tracking``
+        self.is_untracked = False  # true inside ``untracked``
         self.used: set[Any] = set()
-        self.spent: set[Any] = set()
+        self.unreusable: set[Any] = set()
         self.counted: set[Any] | None = None  # the connections used inside ``call_with_session_limit``
         self.counts: dict[Any, int] = {}  # how many of those calls have used each connection's session
 
 
-_thread = _Thread()
+_thread = _ThreadState()
 
 
-def begin() -> None:
+def begin_tracking() -> None:
     """Start tracking, because application code is about to run in this thread."""
     thread = _thread
     if not thread.is_slot:
         thread.is_slot = True
         for connection in connections.all(initialized_only=True):
-            _watch(connection)
-    thread.began_at, thread.runs = clock.monotonic(), True
+            _install_tracking(connection)
+    thread.began_at, thread.is_tracking = clock.monotonic(), True
 
 
-def end() -> tuple[set[Any], set[Any]]:
+def end_tracking() -> tuple[set[Any], set[Any]]:
     """Stop tracking. Return the connections that were used, and the connections that must not be reused."""
     thread = _thread
-    used, spent = thread.used, thread.spent
-    thread.used, thread.spent, thread.runs = set(), set(), False
+    used, spent = thread.used, thread.unreusable
+    thread.used, thread.unreusable, thread.is_tracking = set(), set(), False
     return used, spent
 
 
 @contextmanager
-def ours() -> Iterator[None]:
+def untracked() -> Iterator[None]:
     """Suspend tracking for the package's own statements, which don't change the session."""
-    before, _thread.is_ours = _thread.is_ours, True
+    before, _thread.is_untracked = _thread.is_untracked, True
     try:
         yield
     finally:
-        _thread.is_ours = before
+        _thread.is_untracked = before
 
 
-def limited[T](function: Callable[[], T], *, most: int | None) -> T:
+def call_with_session_limit[T](function: Callable[[], T], *, most: int | None) -> T:
     """Call a function, and retire each session that has now served ``most`` such calls.
 
     If ``most`` is None, the limit is one call where CONN_MAX_AGE is 0, and there is no limit otherwise.
@@ -99,31 +101,31 @@ def limited[T](function: Callable[[], T], *, most: int | None) -> T:
         for connection in counted:
             thread.counts[connection] = count = thread.counts.get(connection, 0) + 1
             if count >= (most or (1 if connection.settings_dict["CONN_MAX_AGE"] == 0 else math.inf)):
-                thread.spent.add(connection)
+                thread.unreusable.add(connection)
 
 
 @receiver(connection_created, dispatch_uid="django_backwave.use")
-def _watch(connection: Any, **_: Any) -> None:
+def _install_tracking(connection: Any, **_: Any) -> None:
     if not _thread.is_slot and (slot := connect_timeout.slot.get()) is not None and slot.thread is None:
-        begin()  # an async slot gets its thread only in the middle of an attempt
-        _note(connection)
-    if not _thread.is_slot or connection not in in_use():
+        begin_tracking()  # an async slot gets its thread only in the middle of an attempt
+        _record_use(connection)
+    if not _thread.is_slot or connection not in open_in_this_thread():
         return
     _thread.counts.pop(connection, None)
-    _thread.spent.discard(connection)
-    if _execute not in connection.execute_wrappers:
+    _thread.unreusable.discard(connection)
+    if _detect_session_change not in connection.execute_wrappers:
         # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
-        connection.execute_wrappers.insert(0, _execute)
+        connection.execute_wrappers.insert(0, _detect_session_change)
         # Django calls ``ensure_connection`` before each cursor and transaction. An execute wrapper would run
         # too late to replace a dead connection.
-        connection.ensure_connection = partial(_ensure, connection)
-        _note(connection)
+        connection.ensure_connection = partial(_ensure_live_connection, connection)
+        _record_use(connection)
 
 
-def _note(connection: Any) -> bool:
+def _record_use(connection: Any) -> bool:
     """Record a use of the connection, and return whether it is the application's first in this attempt."""
     thread = _thread
-    if thread.is_ours or not thread.runs:
+    if thread.is_untracked or not thread.is_tracking:
         return False
     if thread.counted is not None:
         thread.counted.add(connection)
@@ -132,20 +134,30 @@ def _note(connection: Any) -> bool:
     return is_first
 
 
-def _ensure(connection: Any) -> None:
+def _ensure_live_connection(connection: Any) -> None:
     # Reconnect only at the first use. Later, a new session might lack a lock that the code believes it holds.
-    if _note(connection) and clock.monotonic() - _thread.began_at >= LATE and not needs_commit(connection):
+    if (
+        _record_use(connection)
+        and clock.monotonic() - _thread.began_at >= LATE_FIRST_USE_SECONDS
+        and not needs_commit(connection)
+    ):
         drop_if_dead(connection.alias)
     if connection.connection is not None:
         type(connection).ensure_connection(connection)
         return
-    with ours():  # receivers of ``connection_created`` set up every session alike, so that is no change
+    with untracked():  # receivers of ``connection_created`` set up every session alike, so that is no change
         type(connection).ensure_connection(connection)
 
 
-def _execute(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    if _thread.runs and not _thread.is_ours and _changes_session(str(sql), params, context["connection"]):
-        _thread.spent.add(context["connection"])
+def _detect_session_change(
+    run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    if (
+        _thread.is_tracking
+        and not _thread.is_untracked
+        and _changes_session(str(sql), params, context["connection"])
+    ):
+        _thread.unreusable.add(context["connection"])
     return run(sql, params, many, context)
 
 
@@ -159,16 +171,16 @@ def _changes_session(sql: str, params: Any, connection: Any) -> bool:
     if locks_session or ("set_config" in text and not _sets_locally(text, params)):
         return True
     has_temp = text.count("temp") > text.count("attempt")  # most of the store's statements say "attempt"
-    if (has_temp or "@" in text) and _CHANGES_INSIDE.search(text):
+    if (has_temp or "@" in text) and _SESSION_CHANGING_CLAUSE.search(text):
         return True
     is_several = ";" in text or text.startswith(("sql(", "composed("))
-    found = _CHANGES.search(sql) if is_several else _CHANGES.match(sql)
+    found = _SESSION_CHANGING_STATEMENT.search(sql) if is_several else _SESSION_CHANGING_STATEMENT.match(sql)
     # Ignore ``SET search_path`` under django-tenants, which sets the path again for each query.
     return found is not None and not (found["path"] and hasattr(connection, "set_schema"))
 
 
 def _sets_locally(text: str, params: Any) -> bool:
-    placeholders = _SETS_LOCALLY.findall(text)
+    placeholders = _LOCAL_SET_CONFIG.findall(text)
     given = list(params.values()) if isinstance(params, dict) else params
     values = given if isinstance(given, list | tuple) else ()  # don't consume an iterator
     are_true = sum(each is True for each in values) >= sum(map(bool, placeholders))

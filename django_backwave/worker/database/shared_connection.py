@@ -14,20 +14,20 @@ from django.db import connections
 
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout, slot_connections
-from django_backwave.worker.database.connections import IDLE_FOR, drop_connection
-from django_backwave.worker.database.reconnect import replace, tidy
-from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.connections import IDLE_TIMEOUT_SECONDS, drop_connection
+from django_backwave.worker.database.reconnect import refresh_connection, replace_connection
+from django_backwave.worker.database.sessions import configure_worker_connection
 from django_backwave.worker.watched import Watched
 
 #: How long a thread waits for its turn before it opens a separate connection.
-TURN_WITHIN = 1.0
+TURN_TIMEOUT_SECONDS = 1.0
 
 #: How long the connection stays open after urgent work: a little more than the scheduler's poll interval.
-KEPT_FOR = 8.0
+KEEP_OPEN_SECONDS = 8.0
 
 #: On a full server, non-urgent work goes without a connection for this long before it takes one from a slot.
 #: The delay is long because that slot may not get a connection back if other clients fill the server.
-MODEST_FOR = 300.0
+URGENT_AFTER_SECONDS = 300.0
 
 
 class SharedConnection:
@@ -50,14 +50,16 @@ class SharedConnection:
         try:
             if has_turn and self._connection is not None:
                 connections[using] = self._connection
-                tidy(using)
+                refresh_connection(using)
             else:
-                own_connection(using, lease=self._lease)
+                configure_worker_connection(using, lease=self._lease)
             if watched is not None:
                 watched.connection = connections[using]
-            waits = urgent or clock.monotonic() - self._used_at >= MODEST_FOR
-            with connect_timeout.of(
-                connect_timeout.Patience(connect_timeout.BRIEF) if waits else connect_timeout.NONE
+            waits = urgent or clock.monotonic() - self._used_at >= URGENT_AFTER_SECONDS
+            with connect_timeout.override(
+                connect_timeout.ConnectWait(connect_timeout.BRIEF_SECONDS)
+                if waits
+                else connect_timeout.NO_WAIT
             ):
                 yield
         finally:
@@ -71,7 +73,7 @@ class SharedConnection:
 
     def _take_turn(self) -> bool:
         """Try to acquire the lock. Don't wait for a thread that has held it for long, as it may be hung."""
-        left = min(self._taken_at + TURN_WITHIN - clock.monotonic(), TURN_WITHIN)
+        left = min(self._taken_at + TURN_TIMEOUT_SECONDS - clock.monotonic(), TURN_TIMEOUT_SECONDS)
         if has_turn := self._lock.acquire(timeout=max(0.0, left)):
             self._taken_at = clock.monotonic()
         return has_turn
@@ -79,14 +81,14 @@ class SharedConnection:
     def _end_turn(self, *, urgent: bool) -> None:
         try:
             if connections[self.using].errors_occurred and connections[self.using].connection is not None:
-                replace(self.using)
+                replace_connection(self.using)
             connection = self._connection = connections[self.using]
             connection.errors_occurred = False
             if not connection.allow_thread_sharing:
                 connection.inc_thread_sharing()
             if connection.connection is not None:
                 self._used_at = clock.monotonic()
-                self._kept_until = self._used_at + KEPT_FOR if urgent else self._kept_until
+                self._kept_until = self._used_at + KEEP_OPEN_SECONDS if urgent else self._kept_until
         finally:
             self._taken_at = math.inf
             self._lock.release()
@@ -102,7 +104,11 @@ class SharedConnection:
         try:
             if self._connection is None or self._connection.connection is None:
                 return
-            if not if_idle or now - self._used_at >= IDLE_FOR or slot_connections.takes_request_for_room():
+            if (
+                not if_idle
+                or now - self._used_at >= IDLE_TIMEOUT_SECONDS
+                or slot_connections.take_room_request()
+            ):
                 with suppress(Exception):
                     self._connection.close()
         finally:

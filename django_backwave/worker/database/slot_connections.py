@@ -19,26 +19,31 @@ from weakref import WeakKeyDictionary
 
 from django_backwave.worker import clock
 from django_backwave.worker.database import connect_timeout, leaked_connections, shortage
-from django_backwave.worker.database.connections import IDLE_FOR, doubted_at, is_doubted, of_all_threads
+from django_backwave.worker.database.connections import (
+    IDLE_TIMEOUT_SECONDS,
+    connections_of_all_threads,
+    is_suspect_connection,
+    suspect_cutoff,
+)
 
 
-class _Opening(NamedTuple):
+class _ConnectInfo(NamedTuple):
     """A connection's parameters and slot. If ``params`` is None, no other thread may take it over."""
 
     params: dict[str, Any] | None
-    slot: connect_timeout.Slot | None
+    slot: connect_timeout.SlotIdentity | None
 
 
-class _Spare:
+class _SpareConnection:
     """Stands in for Django's wrapper, holding a raw connection that belongs to no thread."""
 
     def __init__(self, connection: Any) -> None:
-        self.alias, self.connection, self.since = connection.alias, _detach(connection), clock.monotonic()
-        _opened[self] = _Opening(_opened[connection].params, None)
+        self.alias, self.connection, self.since = connection.alias, _detach_raw(connection), clock.monotonic()
+        _opened[self] = _ConnectInfo(_opened[connection].params, None)
 
 
 @dataclass(eq=False)
-class Waiter:
+class ConnectionWaiter:
     """A thread that waits for a connection. A slot hands one over by setting ``raw`` and ``served``."""
 
     alias: str
@@ -49,7 +54,11 @@ class Waiter:
 
     def can_use(self, other: Any) -> bool:
         """Whether a connection or spare has the waiter's alias and parameters, and is not suspect."""
-        is_old = other.since < doubted_at() if isinstance(other, _Spare) else is_doubted(other)
+        is_old = (
+            other.since < suspect_cutoff()
+            if isinstance(other, _SpareConnection)
+            else is_suspect_connection(other)
+        )
         return other.alias == self.alias and _opened[other].params == self.params and not is_old
 
 
@@ -59,30 +68,30 @@ class _State:
     def __init__(self, parents: object = None) -> None:
         self.lock = threading.Lock()
         self.idle: dict[Any, float] = {}  # when each connection or spare became idle, oldest first
-        self.sleeping: list[Waiter] = []
+        self.sleeping: list[ConnectionWaiter] = []
         self.room_since = math.inf  # when the oldest waiter that asks for room began to wait
-        self.room_for: Waiter | None = None  # that waiter, if it is in this process
+        self.room_for: ConnectionWaiter | None = None  # that waiter, if it is in this process
         self.room_until = -math.inf
         # Keeps the parent's state alive after a fork. Freeing a connection could end the parent's session.
         self.parents = parents
 
 
-class _Lent(threading.local):
+class _LentConnections(threading.local):
     connections: Iterable[Any] = ()
 
 
 #: How each connection was opened. Pooled and SQLite connections are not listed.
-_opened: WeakKeyDictionary[Any, _Opening] = WeakKeyDictionary()
+_opened: WeakKeyDictionary[Any, _ConnectInfo] = WeakKeyDictionary()
 
-_state, _lent = _State(), _Lent()
+_state, _lent = _State(), _LentConnections()
 
 
 # Called by the slots.
 
 
-def note(connection: Any, params: dict[str, Any] | None) -> None:
+def record_connect_params(connection: Any, params: dict[str, Any] | None) -> None:
     """Record a connection that is about to open. ``params`` is None if no other thread may take it over."""
-    _opened[connection] = _Opening(params, connect_timeout.slot.get())
+    _opened[connection] = _ConnectInfo(params, connect_timeout.slot.get())
 
 
 def lend(open_ones: list[Any]) -> None:
@@ -92,13 +101,13 @@ def lend(open_ones: list[Any]) -> None:
     _lent.connections = lent
     with _state.lock:
         for connection in lent:
-            if shortage.is_acute():
-                _pass_on(connection)
+            if shortage.was_refused_recently():
+                _hand_over_or_keep_spare(connection)
             else:
                 _state.idle[connection] = clock.monotonic()
 
 
-def take_back() -> None:
+def take_back_lent() -> None:
     """Reclaim the connections that this thread has lent, unless they were taken or closed meanwhile."""
     if not (lent := _lent.connections):
         return
@@ -111,28 +120,30 @@ def take_back() -> None:
             connection.close()  # lets a backend such as django-tenants reset its cached session state
 
 
-def lend_meanwhile(connection: Any) -> None:
+def give_up_during_shortage(connection: Any) -> None:
     """During a shortage, give up a connection that has no open transaction. The next query reconnects."""
-    if shortage.is_acute() and connection.connection is not None:
+    if shortage.was_refused_recently() and connection.connection is not None:
         lend([connection])
-        take_back()
+        take_back_lent()
 
 
 def close_idle(*, spares: bool = False) -> None:
     """Close the connections that have been idle for a few seconds. With ``spares``, also close all spares."""
     with _state.lock:
         for each, since in list(_state.idle.items()):
-            if clock.monotonic() - since >= IDLE_FOR or (spares and isinstance(each, _Spare)):
+            if clock.monotonic() - since >= IDLE_TIMEOUT_SECONDS or (
+                spares and isinstance(each, _SpareConnection)
+            ):
                 _close(each)
 
 
-def takes_request_for_room() -> bool:
+def take_room_request() -> bool:
     """Accept a pending request for room, if there is one. On True, the caller must close a connection."""
     with _state.lock:
-        return _takes_request_for_room(before=math.inf)
+        return _take_room_request(before=math.inf)
 
 
-def forget() -> None:
+def reset_after_fork() -> None:
     """Reset the state in a forked child, because the slots' connections belong to the parent."""
     global _state
     _state, _lent.connections = _State(parents=_state), ()
@@ -141,22 +152,26 @@ def forget() -> None:
 # Called by the threads that wait for a connection.
 
 
-def take_idle(waiter: Waiter) -> Any:
+def take_idle(waiter: ConnectionWaiter) -> Any:
     """Return a spare, or during a shortage an idle slot's connection, or else None."""
     with _state.lock:
-        free = (each for each in _state.idle if isinstance(each, _Spare) or shortage.is_acute())
+        free = (
+            each
+            for each in _state.idle
+            if isinstance(each, _SpareConnection) or shortage.was_refused_recently()
+        )
         found = next(filter(waiter.can_use, free), None)
-        return None if found is None else _detach(found)
+        return None if found is None else _detach_raw(found)
 
 
-def wait_for_hand_over(waiter: Waiter) -> Any:
+def wait_for_hand_over(waiter: ConnectionWaiter) -> Any:
     """Wait briefly for a slot to hand over a connection, and return it, or None."""
     with _state.lock:
         if any(map(waiter.can_use, _state.idle)):
             return None
         _state.sleeping.append(waiter)
     try:
-        waiter.served.wait(shortage.TRY_EVERY * (0.5 + 0.5 * clock.random()))
+        waiter.served.wait(shortage.RETRY_INTERVAL_SECONDS * (0.5 + 0.5 * clock.random()))
     finally:
         with _state.lock:
             _state.sleeping.remove(waiter)
@@ -165,13 +180,13 @@ def wait_for_hand_over(waiter: Waiter) -> Any:
     return raw
 
 
-def oldest_wait(waiter: Waiter) -> float:
+def oldest_wait_started_at(waiter: ConnectionWaiter) -> float:
     """Return when the longest wait in this process began."""
     with _state.lock:
         return min(each.since for each in (waiter, *_state.sleeping))
 
 
-def ask_for_room(since: float, waiter: Waiter | None) -> None:
+def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
     """Close an idle connection, or else request that the next lent one be closed.
 
     A connection that the waiter could take over is never closed.
@@ -185,21 +200,25 @@ def ask_for_room(since: float, waiter: Waiter | None) -> None:
         now = clock.monotonic()
         if since <= _state.room_since or now >= _state.room_until:
             _state.room_since, _state.room_for = since, waiter
-        _state.room_until = now + shortage.STAND_BACK
+        _state.room_until = now + shortage.CONNECT_PAUSE_SECONDS
         leaked_connections.close_unused()
 
 
 def slot_holds_another(connection: Any) -> bool:
     """Whether the slot that is opening this connection is already using another one."""
     slot = _opened[connection].slot
-    others = (each for each in of_all_threads() if each.connection is not None and each not in _state.idle)
+    others = (
+        each
+        for each in connections_of_all_threads()
+        if each.connection is not None and each not in _state.idle
+    )
     return any(each in _opened and _opened[each].slot is slot for each in others)
 
 
 # Called with the lock held.
 
 
-def _pass_on(connection: Any) -> None:
+def _hand_over_or_keep_spare(connection: Any) -> None:
     """During a shortage, hand a connection over to the longest waiter, or close it to make room for it.
 
     If nobody waits, keep the connection as a spare.
@@ -207,16 +226,21 @@ def _pass_on(connection: Any) -> None:
     fitting = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
     first = min(fitting, key=lambda each: each.since, default=None)
     is_of_use = _state.room_for is not None and _state.room_for.can_use(connection)
-    if not is_of_use and _takes_request_for_room(before=math.inf if first is None else first.since):
+    if not is_of_use and _take_room_request(before=math.inf if first is None else first.since):
         _make_room(connection)
     elif first is not None:
-        first.raw, _state.room_since = _detach(connection), math.inf  # other waiters will ask for room again
+        first.raw, _state.room_since = (
+            _detach_raw(connection),
+            math.inf,
+        )  # other waiters will ask for room again
         first.served.set()
     else:
-        _state.idle[_Spare(connection) if _opened[connection].params else connection] = clock.monotonic()
+        _state.idle[_SpareConnection(connection) if _opened[connection].params else connection] = (
+            clock.monotonic()
+        )
 
 
-def _takes_request_for_room(*, before: float) -> bool:
+def _take_room_request(*, before: float) -> bool:
     if _state.room_since >= before or clock.monotonic() >= _state.room_until:
         return False
     _state.room_since = math.inf
@@ -224,16 +248,16 @@ def _takes_request_for_room(*, before: float) -> bool:
 
 
 def _make_room(connection: Any) -> None:
-    shortage.stand_back([connection.alias])
+    shortage.pause_connects([connection.alias])
     _close(connection)
 
 
 def _close(connection: Any) -> None:
     with suppress(Exception):
-        _detach(connection).close()
+        _detach_raw(connection).close()
 
 
-def _detach(connection: Any) -> Any:
+def _detach_raw(connection: Any) -> Any:
     _state.idle.pop(connection, None)
     raw, connection.connection = connection.connection, None
     return raw

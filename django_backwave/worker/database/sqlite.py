@@ -16,12 +16,12 @@ from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 
 #: Each second spent waiting for SQLite's lock adds this many seconds to the pause after the write.
-PER_WAIT = 4.0
+PAUSE_PER_WAITED_SECOND = 4.0
 
-LONGEST = 1.0
+MAX_PAUSE_SECONDS = 1.0
 
 #: After this long, a thread writes without the ``WriteLock``. SQLite's own lock still protects the data.
-WRITE_ANYWAY_AFTER = 1.0
+LOCK_TIMEOUT_SECONDS = 1.0
 
 
 class WriteLock:
@@ -35,12 +35,12 @@ class WriteLock:
         self._lock = None if has_row_locks(using) else threading.Lock()
 
     @contextmanager
-    def held(self, *, within: float = WRITE_ANYWAY_AFTER) -> Iterator[None]:
+    def hold(self, *, within: float = LOCK_TIMEOUT_SECONDS) -> Iterator[None]:
         """Hold the lock during the block. If it isn't free ``within`` this many seconds, run without it."""
         if self._lock is None:
             yield
             return
-        acquired = self._lock.acquire(timeout=min(within, WRITE_ANYWAY_AFTER))
+        acquired = self._lock.acquire(timeout=min(within, LOCK_TIMEOUT_SECONDS))
         try:
             yield
         finally:
@@ -56,36 +56,43 @@ class WriteThrottle:
         self._using = using
         self._needed = not has_row_locks(using)
         self._waited = 0.0  # seconds spent waiting for SQLite's lock
-        self._since: float | None = None  # when the lock was granted; None if nothing was written
-        self._until = 0.0  # when the latest statement ended
-        self._rest = 0.0
+        self._locked_at: float | None = None  # when the lock was granted; None if nothing was written
+        self._last_statement_at = 0.0  # when the latest statement ended
+        self._pause_seconds = 0.0
 
     @contextmanager
-    def writing(self) -> Iterator[None]:
+    def measure_writes(self) -> Iterator[None]:
         """Measure how long the block waits for SQLite's write lock, and how long it holds the lock."""
         if not self._needed:
             yield
             return
-        self._since, self._waited = None, 0.0
+        self._locked_at, self._waited = None, 0.0
         try:
-            with connections[self._using].execute_wrapper(self._watch):
+            with connections[self._using].execute_wrapper(self._time_statement):
                 yield
         finally:
-            self._rest = 0.0
-            if self._since is not None:
-                self._rest = min(LONGEST, self._until - self._since + PER_WAIT * self._waited)
+            self._pause_seconds = 0.0
+            if self._locked_at is not None:
+                self._pause_seconds = min(
+                    MAX_PAUSE_SECONDS,
+                    self._last_statement_at - self._locked_at + PAUSE_PER_WAITED_SECOND * self._waited,
+                )
 
-    def rest(self) -> float:
+    def pause_seconds(self) -> float:
         """Return how long to pause after the latest measured block."""
-        return self._rest
+        return self._pause_seconds
 
-    def _watch(self, run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+    def _time_statement(
+        self, run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
+    ) -> Any:
         sent = clock.monotonic()
         try:
             return run(sql, params, many, context)
         finally:
-            self._until = clock.monotonic()
+            self._last_statement_at = clock.monotonic()
             if sql.startswith("BEGIN"):
-                waited = self._until - sent
-                self._since = self._until if self._since is None else self._since + waited
+                waited = self._last_statement_at - sent
+                self._locked_at = (
+                    self._last_statement_at if self._locked_at is None else self._locked_at + waited
+                )
                 self._waited += waited

@@ -15,12 +15,12 @@ from django.core.management.base import CommandError
 from django_backwave import system
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
-from django_backwave.worker.processes.child import how_ended
+from django_backwave.worker.processes.child import format_exit_code
 
 logger = get_logger("worker")
 
 #: The minimum time between SIGTERM and the kill. gunicorn gives its requests 30 seconds.
-KILL_AFTER = 35.0
+KILL_AFTER_SECONDS = 35.0
 
 
 class Companion(NamedTuple):
@@ -44,7 +44,7 @@ class Companions:
         """Start all companions. Raises CommandError."""
         for name, command in self._companions:
             try:
-                process = system.start_tied(command)
+                process = system.start_tied_process(command)
             except OSError as error:
                 self.kill()
                 raise CommandError(f"--with can't start {name!r}: {error.strerror}.") from error
@@ -55,7 +55,7 @@ class Companions:
         """Whether any companion or one of its descendants was running at the last poll."""
         return bool(self._living)
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Stop orphaned descendants, kill overdue processes, and return whether a companion has exited.
 
         Ctrl-C stops the companions too, so call this before checking whether a signal has arrived.
@@ -66,22 +66,24 @@ class Companions:
             self.kill()
         for pid in list(self._living):
             children = system.children_of(pid)  # read first, because they are reparented when it exits
-            if self._runs(pid):
+            if self._is_running(pid):
                 self._living[pid] = children
                 continue
-            for orphan in filter(self._runs, self._living.pop(pid)):
+            for orphan in filter(self._is_running, self._living.pop(pid)):
                 self._living[orphan] = system.children_of(orphan)
                 system.terminate(orphan)
         return any(process.returncode is not None for process in self._processes)
 
     def stop(self, *, asked: bool, at_least: float = 0.0) -> None:
         """Send SIGTERM. Unless the stop was ``asked`` for, a companion that has exited is a failure."""
-        self._kill_at = clock.monotonic() + max(at_least, KILL_AFTER)
+        self._kill_at = clock.monotonic() + max(at_least, KILL_AFTER_SECONDS)
         for process, name in self._processes.items():
             if (code := process.returncode) is not None and not asked:
-                logger.critical("action=companion_ended program=%s %s: all stops", name, how_ended(code))
+                logger.critical(
+                    "action=companion_ended program=%s %s: all stops", name, format_exit_code(code)
+                )
                 self.code = self.code or (code if 0 < code < 256 else 1)
-            system.pass_on_stop(process, was_signalled=asked)
+            system.forward_stop(process, was_signalled=asked)
 
     def kill(self) -> None:
         """Kill the companions and their descendants. Safe in a signal handler."""
@@ -91,7 +93,7 @@ class Companions:
             left += system.children_of(pid)
             system.kill(pid)
 
-    def _runs(self, pid: int) -> bool:
+    def _is_running(self, pid: int) -> bool:
         for process in self._processes:
             if process.pid == pid:
                 return process.poll() is None

@@ -7,34 +7,34 @@ from functools import partial
 
 from django_backwave import shards
 from django_backwave.worker import clock
-from django_backwave.worker.processes.dead_workers import WAIT_FIRST, DeadWorkers
+from django_backwave.worker.processes.dead_workers import FIRST_RECHECK_SECONDS, DeadWorkers
 
 #: How often ``wait`` checks whether a slow hand-back has finished.
-CHECK_EVERY = 0.05
+CHECK_INTERVAL_SECONDS = 0.05
 
 
-class Apart:
+class DeadWorkersThread:
     """Runs the ``DeadWorkers`` of one database in a background thread. Only ``wait`` blocks."""
 
     def __init__(self, dead_workers: DeadWorkers, shard: str | None) -> None:
         self._dead_workers, self._shard = dead_workers, shard
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._lost: dict[str, bool] = {}
+        self._holds_no_lease: dict[str, bool] = {}
         self._unsettled: set[str] = set()  # the dead workers whose leases have not been ended even once
         self._thread = threading.Thread(target=self._run, name="backwave-dead-workers", daemon=True)
         self._thread.start()
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
         """Queue a dead worker, so that the thread ends its leases."""
-        self._lost.pop(name, None)
+        self._holds_no_lease.pop(name, None)
         self._unsettled.add(name)
         self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered))
 
-    def is_lost(self, name: str) -> bool:
+    def holds_no_lease(self, name: str) -> bool:
         """Return the result of the previous check for this worker, or False, and queue a new check."""
         if self._calls.empty():
-            self._calls.put(partial(self._ask, name))
-        return self._lost.pop(name, False)
+            self._calls.put(partial(self._check_leases, name))
+        return self._holds_no_lease.pop(name, False)
 
     def probe_database(self) -> None:
         """Queue a test of whether the database responds. The result decides how long ``wait`` waits."""
@@ -52,24 +52,24 @@ class Apart:
         """
         self._thread.join(max(0.0, until - clock.monotonic()))
         while self._is_settling_slowly() and clock.monotonic() < if_database_answers:
-            self._thread.join(CHECK_EVERY)
+            self._thread.join(CHECK_INTERVAL_SECONDS)
         return sorted(self._unsettled)
 
     def _is_settling_slowly(self) -> bool:
         return bool(self._unsettled) and self._thread.is_alive() and self._dead_workers.database_answers
 
-    def _ask(self, name: str) -> None:
-        self._lost[name] = self._dead_workers.is_lost(name)
+    def _check_leases(self, name: str) -> None:
+        self._holds_no_lease[name] = self._dead_workers.holds_no_lease(name)
 
     def _run(self) -> None:
         with shards.in_database(self._shard):  # signal receivers expect the current shard to be set
-            while (call := self._next()) is not None:
+            while (call := self._next_call()) is not None:
                 call()
                 self._unsettled.difference_update(self._dead_workers.settle(clock.monotonic()))
             self._unsettled.difference_update(self._dead_workers.settle_all(clock.monotonic()))
 
-    def _next(self) -> Callable[[], object] | None:
+    def _next_call(self) -> Callable[[], object] | None:
         try:
-            return self._calls.get(timeout=WAIT_FIRST if self._dead_workers.has_any else None)
+            return self._calls.get(timeout=FIRST_RECHECK_SECONDS if self._dead_workers.has_any else None)
         except queue.Empty:
             return lambda: None

@@ -13,10 +13,10 @@ from django_backwave.worker import clock
 
 #: Signals within this many seconds count as one. systemd signals all processes by default, so a worker gets
 #: two if a wrapper such as ``uv run`` forwards its own.
-SAME_SIGNAL_WITHIN = 1.0
+SAME_SIGNAL_SECONDS = 1.0
 
 #: The previous handler of each signal that is caught.
-_caught: dict[int, Any] = {}
+_previous_handlers: dict[int, Any] = {}
 _forking = threading.local()
 
 
@@ -44,17 +44,19 @@ class StopSignals:
             return
         if self._first_at is None:
             self._first_at = clock.monotonic()
-        elif clock.monotonic() - self._first_at < SAME_SIGNAL_WITHIN:
+        elif clock.monotonic() - self._first_at < SAME_SIGNAL_SECONDS:
             return
         elif number == signal.SIGTERM and self._would_lose_job():
-            _say(b"action=signal_ignored reason=second_signal: a job would be lost. SIGINT ends the worker\n")
+            _write_stderr(
+                b"action=signal_ignored reason=second_signal: a job would be lost. SIGINT ends the worker\n"
+            )
         else:
             self._before_exit()
-            _say(b"action=worker_killed reason=second_signal\n")
+            _write_stderr(b"action=worker_killed reason=second_signal\n")
             os._exit(128 + number)
 
 
-def _say(line: bytes) -> None:
+def _write_stderr(line: bytes) -> None:
     with suppress(OSError):  # the terminal or the pipe is gone
         os.write(2, line)
 
@@ -62,7 +64,9 @@ def _say(line: bytes) -> None:
 def stop_signals() -> list[signal.Signals]:
     """Return the signals that stop this process, except any that the project handles or nohup ignores."""
     others = [
-        each for each in system.OTHER_STOP_SIGNALS if each in _caught or system.has_default_action(each)
+        each
+        for each in system.OTHER_STOP_SIGNALS
+        if each in _previous_handlers or system.has_default_action(each)
     ]
     return [*system.STOP_SIGNALS, *others]
 
@@ -91,46 +95,48 @@ def exit_on_sigterm_as_pid_1() -> None:
 
 
 @contextmanager
-def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
+def handling_stop_signals(handler: Callable[[int, Any], object]) -> Iterator[None]:
     """Call ``handler`` for each stop signal within the block. Does nothing outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    _watch_forks()
-    outer = dict(_caught)
+    _install_fork_hooks()
+    outer = dict(_previous_handlers)
     ignored = ignore_user_signals()
     for number in stop_signals():
-        _caught[number] = signal.signal(number, handler)
+        _previous_handlers[number] = signal.signal(number, handler)
     try:
         yield
     finally:
-        _let_go()
+        _restore_handlers()
         for number in ignored:
             signal.signal(number, signal.SIG_DFL)
         for each, before in outer.items():
-            _caught[each] = before
+            _previous_handlers[each] = before
 
 
-def _let_go() -> None:
-    while _caught:
-        signal.signal(*_caught.popitem())
+def _restore_handlers() -> None:
+    while _previous_handlers:
+        signal.signal(*_previous_handlers.popitem())
 
 
 @cache
-def _watch_forks() -> None:
+def _install_fork_hooks() -> None:
     # Python drops signals that reach a child right after the fork, and a parent that sent SIGTERM would wait
     # forever. So block them until the child is ready.
-    system.at_fork(before=_hold_up, after_in_parent=_let_through, after_in_child=_reset_in_child)
+    system.at_fork(
+        before=_block_before_fork, after_in_parent=_unblock_after_fork, after_in_child=_reset_in_child
+    )
 
 
-def _hold_up() -> None:
-    _forking.mask = system.block_signals(_caught)
+def _block_before_fork() -> None:
+    _forking.mask = system.block_signals(_previous_handlers)
 
 
-def _let_through() -> None:
+def _unblock_after_fork() -> None:
     system.set_signal_mask(_forking.mask)
 
 
 def _reset_in_child() -> None:
-    _let_go()
-    _let_through()
+    _restore_handlers()
+    _unblock_after_fork()

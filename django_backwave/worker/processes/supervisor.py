@@ -19,55 +19,55 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from django_backwave import system
-from django_backwave.core.driver.driver import longest_stop
+from django_backwave.core.driver.driver import max_stop_seconds
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.child import Child, End, how_ended
+from django_backwave.worker.processes.child import ChildProcess, CleanExit, format_exit_code
 from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.dead_workers import DeadWorkers
-from django_backwave.worker.processes.dead_workers_thread import Apart
+from django_backwave.worker.processes.dead_workers_thread import DeadWorkersThread
 from django_backwave.worker.processes.liveness_probe import HeartbeatFile
 
 logger = get_logger("worker")
 
 #: How often the children are polled.
-WATCH_EVERY = 0.1
+WATCH_INTERVAL_SECONDS = 0.1
 
 #: How often the heartbeat file is touched.
-TOUCH_EVERY = 1.0
+TOUCH_INTERVAL_SECONDS = 1.0
 
 #: The delay before a dead child is restarted. It grows with the number of consecutive deaths.
-RESTART = Backoff(base=1.0, cap=30.0, jitter=0.5)
+RESTART_BACKOFF = Backoff(base=1.0, cap=30.0, jitter=0.5)
 
 #: If a child has lived this long, its death resets the restart backoff.
-STEADY = 60.0
+STABLE_AFTER_SECONDS = 60.0
 
 #: After this long without a beat, a child counts as hung.
-SILENCE = 5.0
+HUNG_AFTER_SECONDS = 5.0
 
 #: A child is killed after one lease plus this long without a beat. Code that holds the GIL stops all of the
 #: child's threads. By then its leases have expired, unless a job has a longer lease.
-FROZEN = 60.0
+FROZEN_GRACE_SECONDS = 60.0
 
 #: The time that a child gets after its own shutdown deadline to send its last message and exit.
-KILL_GRACE = 10.0
+KILL_GRACE_SECONDS = 10.0
 
 #: How long an exiting supervisor waits for the database, to hand back its children's jobs.
-LAST_WAIT = 10.0
+MAX_HAND_BACK_SECONDS = 10.0
 
 #: An unresponsive database must not prolong a stop. The hand-back then gets only the time left until the stop
 #: deadline, but at least this long.
-LEAST_WAIT = 0.2
+MIN_HAND_BACK_SECONDS = 0.2
 
 
 @dataclass(slots=True)
-class _Seat:
+class _WorkerSeat:
     """A position for one child process, which outlasts the child's restarts."""
 
     shard: str | None = None
-    child: Child | None = None
+    child: ChildProcess | None = None
     deaths: int = 0  # consecutive deaths, each soon after the child's start
     start_at: float = 0.0
     closed: bool = False  # no further child is started in this seat
@@ -107,7 +107,7 @@ class Supervisor:
         """
         self.exited = threading.Event()
         self._command = command
-        self._frozen_after = lease + FROZEN
+        self._frozen_after = lease + FROZEN_GRACE_SECONDS
         self._shutdown_timeout = shutdown_timeout
         self._drain = drain
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
@@ -115,25 +115,25 @@ class Supervisor:
         self._companions = companions or Companions()
         self._jitter = jitter
         served: list[str | None] = [*shards] or [None]
-        self._seats = [_Seat(shard) for _ in range(processes) for shard in served]
+        self._seats = [_WorkerSeat(shard) for _ in range(processes) for shard in served]
         self._dead_workers = {
-            shard: Apart(
+            shard: DeadWorkersThread(
                 DeadWorkers(using=shard if shard and shards[1:] else using, lease=lease, jitter=jitter), shard
             )
             for shard in served
         }
-        self._several = len(shards) > 1
+        self._has_several_shards = len(shards) > 1
         self._loaded = False  # a child has loaded the project
         self._worked = False  # a child has run jobs in the current pass of draining all shards
         self._left_jobs: dict[str | None, bool] = {}  # by shard: whether the last drain left due jobs undone
-        self._proven = False
-        self._asked = False
+        self._any_child_started = False
+        self._is_stop_requested = False
         self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_last_attempt)
         self._probe_at = math.inf  # when the children tell their handlers to stop
-        self._end_at = math.inf  # when the children should have exited
+        self._stop_deadline = math.inf  # when the children should have exited
         self._kill_at: float | None = None  # None until a stop begins
         self._code = 0
-        self._touched_at = -TOUCH_EVERY
+        self._touched_at = -TOUCH_INTERVAL_SECONDS
 
     def run(self) -> int:
         """Keep the workers running until a stop, the end of a drain, or a failure of the first to start.
@@ -141,13 +141,13 @@ class Supervisor:
         Return the exit code, which is 0 if all children and companions have stopped cleanly.
         """
         try:
-            with signals.caught(self._signals):
+            with signals.handling_stop_signals(self._signals):
                 self._companions.start()
                 logger.info("action=supervisor_started pid=%s processes=%s", os.getpid(), len(self._seats))
-                while not self._over():
-                    self._round(clock.monotonic())
-                    self.exited.wait(WATCH_EVERY)
-                self._settle_last(clock.monotonic())
+                while not self._is_finished():
+                    self._run_round(clock.monotonic())
+                    self.exited.wait(WATCH_INTERVAL_SECONDS)
+                self._hand_back_remaining_jobs(clock.monotonic())
                 self._code = self._companions.code or self._code or int(any(self._left_jobs.values()))
         finally:
             self.exited.set()
@@ -156,7 +156,7 @@ class Supervisor:
 
     def stop(self) -> None:
         """Request a clean stop, as SIGTERM does. Thread-safe."""
-        self._asked = True
+        self._is_stop_requested = True
 
     @property
     def orphaned(self) -> bool:
@@ -171,12 +171,12 @@ class Supervisor:
     def _has_last_attempt(self) -> bool:
         return any(child.has_last_attempt for child in self._children())
 
-    def _settle_last(self, now: float) -> None:
-        end = min(now + LAST_WAIT, max(self._end_at, now + LEAST_WAIT))
+    def _hand_back_remaining_jobs(self, now: float) -> None:
+        end = min(now + MAX_HAND_BACK_SECONDS, max(self._stop_deadline, now + MIN_HAND_BACK_SECONDS))
         for each in self._dead_workers.values():
             each.finish()
         for each in self._dead_workers.values():
-            for name in each.wait(until=end, if_database_answers=now + LAST_WAIT):
+            for name in each.wait(until=end, if_database_answers=now + MAX_HAND_BACK_SECONDS):
                 logger.warning(
                     "action=hand_back_failed worker=%s: the database did not answer in time, so any jobs "
                     "that this worker has left wait until their leases run out",
@@ -189,52 +189,54 @@ class Supervisor:
         for shard in {seat.shard for seat in self._seats if seat.child is not None}:
             self._dead_workers[shard].probe_database()
 
-    def _children(self) -> list[Child]:
+    def _children(self) -> list[ChildProcess]:
         return [seat.child for seat in self._seats if seat.child is not None]
 
-    def _over(self) -> bool:
+    def _is_finished(self) -> bool:
         ending = self._kill_at is not None or all(seat.closed for seat in self._seats)
         return ending and not self._children() and not self._companions.are_running
 
-    def _round(self, now: float) -> None:
-        has_ended = self._companions.look()
-        if (has_ended or self._signals.first or self._asked or self.orphaned) and self._kill_at is None:
-            self._stop(now)
+    def _run_round(self, now: float) -> None:
+        has_ended = self._companions.poll()
+        if (
+            has_ended or self._signals.first or self._is_stop_requested or self.orphaned
+        ) and self._kill_at is None:
+            self._begin_stop(now)
         for seat in self._seats:
             if seat.child is not None:
-                self._look_at(seat, seat.child, now)
+                self._check_child(seat, seat.child, now)
         if now >= self._probe_at:
             self._probe_databases()
         if self._kill_at is None:
-            self._drain_again()
-            self._start_due(now)
+            self._restart_drain_if_needed()
+            self._start_due_children(now)
         elif now >= self._kill_at:
-            self._kill_the_rest()
+            self._kill_remaining_children()
         self._touch_heartbeat_file(now)
 
     # Starting and stopping children.
 
-    def _drain_again(self) -> None:
+    def _restart_drain_if_needed(self) -> None:
         """Drain all shards again if any ran jobs, which may have enqueued jobs on a drained shard."""
-        if self._several and self._worked and all(seat.closed for seat in self._seats):
+        if self._has_several_shards and self._worked and all(seat.closed for seat in self._seats):
             self._worked = False
             for seat in self._seats:
                 seat.closed = not seat.drained
 
-    def _start_due(self, now: float) -> None:
+    def _start_due_children(self, now: float) -> None:
         for seat in self._seats:
             if seat.child is None and not seat.closed and seat.start_at <= now:
                 try:
-                    seat.child = Child(self._command, seat.shard)
+                    seat.child = ChildProcess(self._command, seat.shard)
                 except OSError as error:  # the system is out of processes or memory
-                    self._died(seat, f"error={error.strerror!r}", now)
-            if not (self._proven or (self._several and self._loaded)):
+                    self._handle_child_death(seat, f"error={error.strerror!r}", now)
+            if not (self._any_child_started or (self._has_several_shards and self._loaded)):
                 break
 
-    def _look_at(self, seat: _Seat, child: Child, now: float) -> None:
+    def _check_child(self, seat: _WorkerSeat, child: ChildProcess, now: float) -> None:
         """Read a child's messages, and handle its exit if it has exited."""
-        code = child.listen()
-        self._proven = self._proven or child.name is not None
+        code = child.poll()
+        self._any_child_started = self._any_child_started or child.name is not None
         self._loaded = self._loaded or child.is_loaded
         if code is None:
             self._kill_if_frozen(seat, child, now)
@@ -250,32 +252,40 @@ class Supervisor:
             if not is_clean and child.name is not None:
                 self._code = 1
         elif is_clean:
-            logger.info("action=child_ended worker=%s recycled=%s", child.name, child.end is End.RECYCLED)
+            logger.info(
+                "action=child_ended worker=%s recycled=%s", child.name, child.end is CleanExit.RECYCLED
+            )
             seat.deaths = 0
-            seat.closed = seat.drained = self._drain and child.end is not End.RECYCLED
+            seat.closed = seat.drained = self._drain and child.end is not CleanExit.RECYCLED
             if seat.drained:
                 self._left_jobs[seat.shard] = child.has_left_jobs
         else:
-            if now - child.started_at >= STEADY:
+            if now - child.started_at >= STABLE_AFTER_SECONDS:
                 seat.deaths = 0
-            self._died(seat, how_ended(code), now, child=child, code=code)
+            self._handle_child_death(seat, format_exit_code(code), now, child=child, code=code)
 
-    def _kill_if_frozen(self, seat: _Seat, child: Child, now: float) -> None:
+    def _kill_if_frozen(self, seat: _WorkerSeat, child: ChildProcess, now: float) -> None:
         """Kill a child that makes no progress, unless one of its jobs still has a valid, longer lease."""
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
-        if not self._dead_workers[seat.shard].is_lost(child.name):
-            child.beat_at = now - self._frozen_after + SILENCE  # check again after ``HUNG_AFTER_SECONDS``
+        if not self._dead_workers[seat.shard].holds_no_lease(child.name):
+            child.beat_at = (
+                now - self._frozen_after + HUNG_AFTER_SECONDS
+            )  # check again after ``HUNG_AFTER_SECONDS``
             return
         child.kill()  # the next round handles the exit
         child.beat_at = None
         logger.error("action=child_frozen worker=%s: it made no progress, and was killed", child.name)
 
-    def _died(self, seat: _Seat, how: str, now: float, *, child: Child | None = None, code: int = 1) -> None:
+    def _handle_child_death(
+        self, seat: _WorkerSeat, how: str, now: float, *, child: ChildProcess | None = None, code: int = 1
+    ) -> None:
         """Record a child's unexpected exit, and decide whether and when to restart it."""
         seat.deaths += 1
         begun = child is not None and child.name is not None
-        is_broken = not self._proven and not (self._several and child is not None and child.lacks_database)
+        is_broken = not self._any_child_started and not (
+            self._has_several_shards and child is not None and child.lacks_database
+        )
         how += seat.label
         if is_broken or (self._drain and not begun):
             # If one child can't start, none can, and a drain can't wait for a fix.
@@ -284,9 +294,9 @@ class Supervisor:
             self._code = max(1, code)
             seat.closed, seat.drained = True, False
             if is_broken:
-                self._stop(now)
+                self._begin_stop(now)
             return
-        delay = RESTART.delay(seat.deaths, jitter=self._jitter())
+        delay = RESTART_BACKOFF.delay(seat.deaths, jitter=self._jitter())
         seat.start_at = now + delay
         if child is not None and child.name is not None:
             logger.error(
@@ -304,22 +314,22 @@ class Supervisor:
                 delay,
             )
 
-    def _stop(self, now: float) -> None:
+    def _begin_stop(self, now: float) -> None:
         self._probe_at = now + self._shutdown_timeout
-        self._end_at = now + longest_stop(self._shutdown_timeout)
-        self._kill_at = self._end_at + KILL_GRACE
+        self._stop_deadline = now + max_stop_seconds(self._shutdown_timeout)
+        self._kill_at = self._stop_deadline + KILL_GRACE_SECONDS
         children = self._children()
         for child in children:
             child.stop()
-        asked = self._signals.first is not None or self._asked
+        asked = self._signals.first is not None or self._is_stop_requested
         self._companions.stop(asked=asked, at_least=self._kill_at - now)
         if asked:
             reason = self._signals.first.name if self._signals.first else "asked"
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
-    def _kill_the_rest(self) -> None:
+    def _kill_remaining_children(self) -> None:
         # Clear the deadline. Nobody has killed the supervisor by now, so the hand-back gets its full time.
-        self._kill_at = self._end_at = math.inf
+        self._kill_at = self._stop_deadline = math.inf
         for child in self._children():
             child.kill()
             logger.error("action=child_killed worker=%s: it had not ended in time", child.name or "unnamed")
@@ -328,14 +338,16 @@ class Supervisor:
 
     def _touch_heartbeat_file(self, now: float) -> None:
         """Touch the file if, on at least one shard, all expected children run and make progress."""
-        if self._heartbeat_file is None or now - self._touched_at < TOUCH_EVERY:
+        if self._heartbeat_file is None or now - self._touched_at < TOUCH_INTERVAL_SECONDS:
             return
         # One shard is enough, or a probe would restart all workers because a single shard is unresponsive.
-        if self._dead_workers.keys() - {seat.shard for seat in self._seats if not self._is_well(seat, now)}:
+        if self._dead_workers.keys() - {
+            seat.shard for seat in self._seats if not self._is_healthy(seat, now)
+        }:
             self._heartbeat_file.touch()
             self._touched_at = now
 
-    def _is_well(self, seat: _Seat, now: float) -> bool:
+    def _is_healthy(self, seat: _WorkerSeat, now: float) -> bool:
         if seat.child is None:
             return seat.closed or self._kill_at is not None
-        return seat.child.beat_at is not None and now - seat.child.beat_at <= SILENCE
+        return seat.child.beat_at is not None and now - seat.child.beat_at <= HUNG_AFTER_SECONDS

@@ -16,10 +16,10 @@ from typing import NoReturn
 from django_backwave.worker.processes import signals
 
 #: The time that ``atexit`` functions and non-daemon threads get at exit.
-EXIT_GRACE = 5.0
+EXIT_GRACE_SECONDS = 5.0
 
 
-def forget_exit_functions() -> None:
+def clear_atexit_functions() -> None:
     """In a forked child, drop the parent's ``atexit`` functions, as ``multiprocessing`` does since 3.13."""
     atexit._clear()
 
@@ -46,9 +46,9 @@ def end_process(code: int, *, close_files: bool = False, within: float = math.in
         gc.unfreeze()  # so that files in reference cycles are closed too
         for number in signals.stop_signals():
             signal.signal(number, signal.SIG_IGN)  # Python removes its own signal handlers during the exit
-    deadline = threading.Timer(min(EXIT_GRACE, within), lambda _: os._exit(code), [modules])
+    deadline = threading.Timer(min(EXIT_GRACE_SECONDS, within), lambda _: os._exit(code), [modules])
     deadline.daemon = True
-    with signals.caught(lambda *_: None):
+    with signals.handling_stop_signals(lambda *_: None):
         try:
             deadline.start()
             atexit._run_exitfuncs()  # the last of these functions flushes the logging handlers
@@ -56,7 +56,7 @@ def end_process(code: int, *, close_files: bool = False, within: float = math.in
             sys.stderr.flush()
             if close_files:
                 # The timer's thread can't run in the last phase of the exit, where a ``__del__`` may hang.
-                faulthandler.dump_traceback_later(2 * EXIT_GRACE, exit=True, file=2)
+                faulthandler.dump_traceback_later(2 * EXIT_GRACE_SECONDS, exit=True, file=2)
         except BaseException:
             os._exit(code)
         if not close_files:

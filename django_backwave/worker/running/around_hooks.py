@@ -11,15 +11,15 @@ from django_backwave.client import hooks
 from django_backwave.client.context import JobContext
 
 
-def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
+def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
     """Call a function inside the hooks, and return its result. A hook can't suppress its exception."""
     raised: BaseException | None = None
     with ExitStack() as stack:
         try:
             for hook in around:
-                manager = hooks.made(hook, context)
-                hooks.refuse_asynchronous(manager, hook)
-                with hooks.noting(hook):
+                manager = hooks.call_around_hook(hook, context)
+                hooks.require_sync_manager(manager, hook)
+                with hooks.annotate_hook_errors(hook):
                     stack.enter_context(manager)
             return function()
         except BaseException as error:
@@ -29,7 +29,7 @@ def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: C
     raise raised or AssertionError("nothing was raised, and nothing returned")
 
 
-async def asurrounded[T](
+async def acall_with_hooks[T](
     around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], Awaitable[T]]
 ) -> T:
     """The async version of ``call_with_hooks``."""
@@ -37,8 +37,8 @@ async def asurrounded[T](
     async with AsyncExitStack() as stack:
         try:
             for hook in around:
-                manager = hooks.made(hook, context)
-                with hooks.noting(hook):
+                manager = hooks.call_around_hook(hook, context)
+                with hooks.annotate_hook_errors(hook):
                     if hasattr(manager, "__aenter__"):
                         await stack.enter_async_context(manager)
                     else:

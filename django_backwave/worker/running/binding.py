@@ -6,38 +6,38 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_backwave.client import registry
-from django_backwave.client.arguments.coercion import as_annotated, renamed
+from django_backwave.client.arguments.coercion import coerce_call, rename_id_arguments
 from django_backwave.client.arguments.decode import Arguments
-from django_backwave.client.arguments.type_tags import Call, call_in
+from django_backwave.client.arguments.type_tags import Call, parse_payload
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import InvalidArguments
-from django_backwave.worker.running.frame_locals import Bound
+from django_backwave.worker.running.frame_locals import BoundHandler
 
 
-def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:
+def load_arguments(task: BackWaveTask, payload: str) -> Call | Arguments | str:
     """Return a job's arguments, or a message saying why they don't fit its handler. Makes no query."""
     try:
-        call = call_in(payload)
+        call = parse_payload(payload)
     except (ValueError, RecursionError) as error:
         return f"the payload is not of the form this version reads: {error}"
-    misfit = registry.binds(task, call.args, call.kwargs)
-    if misfit is not None and (other := renamed(task, call)) != call:
-        call, misfit = other, registry.binds(task, other.args, other.kwargs) and misfit
+    misfit = registry.binding_error(task, call.args, call.kwargs)
+    if misfit is not None and (other := rename_id_arguments(task, call)) != call:
+        call, misfit = other, registry.binding_error(task, other.args, other.kwargs) and misfit
     if misfit is None:
         try:
-            call = as_annotated(task, call)
-            return _rebuilt(task, call) if call.typed else call
+            call = coerce_call(task, call)
+            return _decode_typed_arguments(task, call) if call.typed else call
         except (InvalidArguments, RecursionError) as error:
             misfit = str(error)
     return f"the arguments do not fit {task.module_path}: {misfit}"
 
 
-def _rebuilt(task: BackWaveTask, call: Call) -> Call | Arguments:
+def _decode_typed_arguments(task: BackWaveTask, call: Call) -> Call | Arguments:
     arguments = Arguments(task, call)
     return arguments if arguments.references else arguments.unread
 
 
-def bound(
+def bind_handler(
     task: BackWaveTask, first: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
 ) -> Callable[[], Any]:
     """Return the handler bound to the arguments in ``first``, followed by the job's arguments.
@@ -46,15 +46,17 @@ def bound(
     a tenant, and inside an atomic job's transaction.
     """
     if isinstance(arguments, Call):
-        return Bound(task.func, *first, *arguments.args, **arguments.kwargs)
-    return Bound(_acall if on_loop else _call, task.func, first, arguments)
+        return BoundHandler(task.func, *first, *arguments.args, **arguments.kwargs)
+    return BoundHandler(_aread_rows_and_call if on_loop else _read_rows_and_call, task.func, first, arguments)
 
 
-def _call(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
+def _read_rows_and_call(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
     call = arguments.read()
     return handler(*first, *call.args, **call.kwargs)
 
 
-async def _acall(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
+async def _aread_rows_and_call(
+    handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments
+) -> Any:
     call = await sync_to_async(arguments.read)()
     return await handler(*first, *call.args, **call.kwargs)

@@ -11,12 +11,12 @@ from contextvars import Context
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
 from django_backwave.worker.database import connect_timeout
-from django_backwave.worker.database.reset import Hygiene
+from django_backwave.worker.database.reset import ConnectionReset
 from django_backwave.worker.running import forked_children, stray_loops
 from django_backwave.worker.running.execution import Execution
 
 
-class CleanUp:
+class ThreadCleanup:
     """Cleans up one thread. Use ``run_attempt`` for an attempt, and ``with`` for other code that may query.
 
     ``restore`` undoes a handler's changes to its process. It is called before the connections are checked.
@@ -24,15 +24,15 @@ class CleanUp:
     """
 
     def __init__(self, restore: Callable[[], None] | None = None, *, lend: bool = True) -> None:
-        self.hygiene = Hygiene()
+        self.connection_reset = ConnectionReset()
         self._restore, self._lends = restore, lend
         self._process = os.getpid()
 
     def __enter__(self) -> None:
-        self.hygiene.before()
+        self.connection_reset.before_job()
 
     def __exit__(self, *_: object) -> None:
-        self.hygiene.after(lend=self._lends)
+        self.connection_reset.after_job(lend=self._lends)
 
     def call[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a function for the job called ``name``. Then clean up, including any stray event loop."""
@@ -40,27 +40,29 @@ class CleanUp:
             try:
                 return function()
             finally:
-                stray_loops.clear(name)
+                stray_loops.clear_running_loop(name)
 
-    def run(self, execution: Execution, context: Context, *, lend: bool = True) -> Report:
+    def run_attempt(self, execution: Execution, context: Context, *, lend: bool = True) -> Report:
         """Run an attempt in the given context, or release it if the slot gets no connection. Then clean up.
 
         If ``lend`` is false, the thread may keep querying, and must then call ``connection_reset.lend``.
         """
         needed = execution.using if execution.handler.needs_connection else None
-        may_begin = self.hygiene.before(needed, execution.job)
-        report = context.run(execution.run if may_begin else execution.put_off)
+        may_begin = self.connection_reset.before_job(needed, execution.job)
+        report = context.run(execution.run if may_begin else execution.report_no_connection)
         if (slot := context.get(connect_timeout.slot)) is not None:
             slot.ended += 1
-        self.after(execution, report, lend=lend)
+        self.after_attempt(execution, report, lend=lend)
         return report
 
-    def after(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
+    def after_attempt(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
         """Clean up after an attempt. After a failure, check its connection, which may have been the cause."""
-        stray_loops.clear(execution.job.name)  # hooks and on_commit functions run after the handler
+        stray_loops.clear_running_loop(
+            execution.job.name
+        )  # hooks and on_commit functions run after the handler
         forked_children.exit_if_forked(self._process)
         if self._restore is not None:
             self._restore()
         # Released counts too, because an atomic job that gets no connection is released instead of failed.
         went_wrong = isinstance(report.outcome, Failed | Released)
-        self.hygiene.after(failed_on=execution.using if went_wrong else None, lend=lend)
+        self.connection_reset.after_job(failed_on=execution.using if went_wrong else None, lend=lend)

@@ -9,7 +9,7 @@ from django_backwave.store.database.open_transactions import handler_has_transac
 from django_backwave.worker.running.state import AttemptState
 
 
-def refuse_atomic(attempt: AttemptState, task: BackWaveTask) -> None:
+def check_atomic_allowed(attempt: AttemptState, task: BackWaveTask) -> None:
     """Raise NotAtomic if the handler may not enter ``context.atomic()`` now."""
     if attempt.steps is not None:
         attempt.steps.refuse_completion()
@@ -29,7 +29,7 @@ def refuse_atomic(attempt: AttemptState, task: BackWaveTask) -> None:
         )
 
 
-def refuse_once(attempt: AttemptState, task: BackWaveTask, name: str) -> None:
+def check_once_allowed(attempt: AttemptState, task: BackWaveTask, name: str) -> None:
     """Raise NotOnce if the mark of ``context.once()`` could not be committed immediately."""
     what = f"context.once({name!r}) in {task.module_path}"
     if task.atomic:

@@ -25,17 +25,17 @@ from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database import connect_timeout
 from django_backwave.worker.database.reset import close_all
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.cleanup import CleanUp
+from django_backwave.worker.running.cleanup import ThreadCleanup
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.threads import touch_shared
+from django_backwave.worker.running.threads import open_shared_backends
 
 logger = get_logger("worker")
 
 #: How long one slot may run handlers back to back before it yields to the loop's other tasks.
-YIELD_EVERY = 0.002
+YIELD_INTERVAL_SECONDS = 0.002
 
 
-class _Started:
+class _SpawnedWork:
     """The tasks and thread calls that one handler has started."""
 
     __slots__ = ("calls", "name", "tasks")
@@ -55,44 +55,46 @@ class _Started:
             await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
 
 
-_started: contextvars.ContextVar[_Started | None] = contextvars.ContextVar("backwave_offspring", default=None)
+_spawned_work: contextvars.ContextVar[_SpawnedWork | None] = contextvars.ContextVar(
+    "backwave_offspring", default=None
+)
 
 
 @contextmanager
-def _alone() -> Iterator[None]:
+def _outside_any_handler() -> Iterator[None]:
     """Don't attribute the tasks created within the block to any handler."""
-    token = _started.set(None)
+    token = _spawned_work.set(None)
     try:
         yield
     finally:
-        _started.reset(token)
+        _spawned_work.reset(token)
 
 
-class _Kept(threading.local):
+class _PerThreadCleanup(threading.local):
     """Gives each thread of the loop's executor its own ``ThreadCleanup``."""
 
     def __init__(self) -> None:
-        self.cleanup = CleanUp()
+        self.cleanup = ThreadCleanup()
 
 
-_kept = _Kept()
+_per_thread = _PerThreadCleanup()
 
 
-def _fit[T](name: str, function: Callable[[], T]) -> T:
+def _call_with_cleanup[T](name: str, function: Callable[[], T]) -> T:
     """Call a function with working connections, and then clear any open transaction or stray event loop."""
-    return _kept.cleanup.call(name, function)
+    return _per_thread.cleanup.call(name, function)
 
 
-class _Threads(ThreadPoolExecutor):
+class _TrackingExecutor(ThreadPoolExecutor):
     """The loop's default executor, which runs ``asyncio.to_thread`` calls. Such calls can't be cancelled.
 
     Each call is recorded for the handler that made it, whose attempt ends only after all its calls.
     """
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        started = _started.get()
+        started = _spawned_work.get()
         name = "unknown" if started is None else started.name
-        future = super().submit(_fit, name, partial(function, *args, **kwargs))
+        future = super().submit(_call_with_cleanup, name, partial(function, *args, **kwargs))
         if started is not None:
             started.calls.add(future)
             future.add_done_callback(started.calls.discard)
@@ -113,21 +115,21 @@ class _Threads(ThreadPoolExecutor):
         self.shutdown()
 
 
-class Coroutines:
+class AsyncSlots:
     """Runs all submitted async handlers concurrently, each in a reusable slot."""
 
     def __init__(self, *, ended: Callable[[Report], Execution | None]) -> None:
-        self._ended = ended
+        self._on_attempt_ended = ended
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(_task_factory)
-        self._threads = _Threads()
+        self._threads = _TrackingExecutor()
         self._loop.set_default_executor(self._threads)
         self._stopping = False
         self._idle: list[asyncio.Queue[Execution | None]] = []
         self._slots: set[asyncio.Task[None]] = set()
         self._broken: BaseException | None = None
         self._yield_at = 0.0
-        self.thread = threading.Thread(target=self._run, name="backwave-loop", daemon=True)
+        self.thread = threading.Thread(target=self._run_loop, name="backwave-loop", daemon=True)
 
     def start(self) -> None:
         """Start the loop's thread."""
@@ -135,14 +137,14 @@ class Coroutines:
 
     def submit(self, execution: Execution) -> None:
         """Run an attempt. Thread-safe."""
-        self._loop.call_soon_threadsafe(self._place, execution)
+        self._loop.call_soon_threadsafe(self._assign_slot, execution)
 
     def stop(self) -> None:
         """End the slots once they are idle, close their connections, and then end the loop."""
         self._stopping = True
         self._loop.call_soon_threadsafe(self._loop.stop)
 
-    def _run(self) -> None:
+    def _run_loop(self) -> None:
         asyncio.set_event_loop(self._loop)
         while self._broken is None:
             try:
@@ -159,70 +161,74 @@ class Coroutines:
         for inbox in self._idle:
             inbox.put_nowait(None)
         for slot in self._slots:
-            slot.remove_done_callback(self._slot_broke)
+            slot.remove_done_callback(self._on_slot_crashed)
         self._loop.run_until_complete(asyncio.gather(*self._slots, return_exceptions=True))
         self._threads.close()
         self._loop.close()
 
-    def _place(self, execution: Execution) -> None:
+    def _assign_slot(self, execution: Execution) -> None:
         if self._idle:
             inbox = self._idle.pop()
         else:
             inbox = asyncio.Queue()
-            slot = self._loop.create_task(self._serve(inbox), context=contextvars.Context())
+            slot = self._loop.create_task(self._run_slot(inbox), context=contextvars.Context())
             self._slots.add(slot)
-            slot.add_done_callback(self._slot_broke)
+            slot.add_done_callback(self._on_slot_crashed)
         inbox.put_nowait(execution)
 
-    def _slot_broke(self, slot: asyncio.Task[None]) -> None:
+    def _on_slot_crashed(self, slot: asyncio.Task[None]) -> None:
         """Stop the loop's thread, and with it the worker, because the slot's attempt would go unreported."""
         self._broken = (None if slot.cancelled() else slot.exception()) or RuntimeError("a slot ended")
         self._loop.stop()
 
-    async def _serve(self, inbox: asyncio.Queue[Execution | None]) -> None:
-        connect_timeout.slot.set(connect_timeout.Slot())
-        touch_shared()
+    async def _run_slot(self, inbox: asyncio.Queue[Execution | None]) -> None:
+        connect_timeout.slot.set(connect_timeout.SlotIdentity())
+        open_shared_backends()
         following: Execution | None = None
         while not self._stopping:
             async with ThreadSensitiveContext() as thread_context:  # each new context gets a new thread
-                following = await self._serve_in(thread_context, inbox, following)
+                following = await self._run_attempts(thread_context, inbox, following)
                 if _has_thread(thread_context):
-                    await self._undisturbed(_in_thread(close_all))
+                    await self._await_shielded(_call_in_slot_thread(close_all))
 
-    async def _serve_in(
+    async def _run_attempts(
         self,
         thread_context: ThreadSensitiveContext,
         inbox: asyncio.Queue[Execution | None],
         following: Execution | None,
     ) -> Execution | None:
         """Run attempts until the loop stops or the slot needs a new thread. Return any pending attempt."""
-        cleanup, base = CleanUp(), contextvars.copy_context()
+        cleanup, base = ThreadCleanup(), contextvars.copy_context()
         has_thread = needs_new_thread = False
         while not (self._stopping or needs_new_thread):
-            execution = following or await self._undisturbed(inbox.get())
+            execution = following or await self._await_shielded(inbox.get())
             if execution is None:
                 continue
-            if has_thread and await self._undisturbed(_in_thread(cleanup.hygiene.before)) is False:
-                report = execution.put_off()
+            if (
+                has_thread
+                and await self._await_shielded(_call_in_slot_thread(cleanup.connection_reset.before_job))
+                is False
+            ):
+                report = execution.report_no_connection()
             else:
-                report = await self._attempt(execution, startup_context.current.for_job(base))
+                report = await self._run_attempt(execution, startup_context.current.copy_for_job(base))
             has_thread = has_thread or _has_thread(thread_context)
             if has_thread:
                 # This queues behind the handler's calls in that thread, so it also waits for them.
-                after = partial(_after, cleanup, execution, report)
-                needs_new_thread = bool(await self._undisturbed(_in_thread(after)))
-            following = self._ended(report)
+                after = partial(_clean_up_slot_thread, cleanup, execution, report)
+                needs_new_thread = bool(await self._await_shielded(_call_in_slot_thread(after)))
+            following = self._on_attempt_ended(report)
             if following is None:
                 self._idle.append(inbox)
             elif clock.monotonic() >= self._yield_at:
                 # Yield, because handlers that never await would starve the other slots.
-                await self._undisturbed(asyncio.sleep(0))
-                self._yield_at = clock.monotonic() + YIELD_EVERY
+                await self._await_shielded(asyncio.sleep(0))
+                self._yield_at = clock.monotonic() + YIELD_INTERVAL_SECONDS
         return following
 
-    async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
-        started = _Started(execution.job.name)
-        context.run(_started.set, started)
+    async def _run_attempt(self, execution: Execution, context: contextvars.Context) -> Report:
+        started = _SpawnedWork(execution.job.name)
+        context.run(_spawned_work.set, started)
         # The task starts eagerly, so a handler that never suspends costs no iteration of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
         if task.done():  # the handler never suspended
@@ -231,20 +237,20 @@ class Coroutines:
             execution.interrupt = partial(self._loop.call_soon_threadsafe, task.cancel)
             if execution.switch.reason is not None:  # a stop came before ``interrupt`` was set
                 task.cancel()
-            report = await self._undisturbed(task)
+            report = await self._await_shielded(task)
             execution.interrupt = None
-        if started.tasks and (text := unfinished_tasks(execution, started.tasks)):
+        if started.tasks and (text := unfinished_tasks_warning(execution, started.tasks)):
             mistakes.log("unfinished_tasks", execution.job.name, text)
         cancelled: set[asyncio.Task[Any]] = set()
         while started:
             for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its cleanup
                 one.cancel()
             cancelled |= started.tasks
-            await self._undisturbed(started.wait())
+            await self._await_shielded(started.wait())
         # A task may count as cancelled although it has returned: a TaskGroup that fails cancels its parent.
-        return report or execution.report or execution.never_ran()
+        return report or execution.report or execution.report_never_started()
 
-    async def _undisturbed[T](self, work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T | None:
+    async def _await_shielded[T](self, work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T | None:
         """Wait for work even if this slot is cancelled. Return None if the work itself was cancelled.
 
         A handler may cancel every task of the loop. That must not end the slots' own tasks.
@@ -252,7 +258,7 @@ class Coroutines:
         if isinstance(work, asyncio.Task):
             task = work
         else:
-            with _alone():
+            with _outside_any_handler():
                 task = self._loop.create_task(work)
         while not task.done():
             try:
@@ -264,7 +270,7 @@ class Coroutines:
         return None if task.cancelled() else task.result()
 
 
-def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -> str | None:
+def unfinished_tasks_warning(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -> str | None:
     """Return a warning if a handler has succeeded while tasks that it started are still running."""
     if execution.report is None or not isinstance(execution.report.outcome, Succeeded):
         return None
@@ -279,10 +285,10 @@ def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -
     )
 
 
-def _after(cleanup: CleanUp, execution: Execution, report: Report) -> bool:
+def _clean_up_slot_thread(cleanup: ThreadCleanup, execution: Execution, report: Report) -> bool:
     """Clean up a slot's thread after an attempt, and return whether the thread must be replaced."""
-    cleanup.after(execution, report)
-    return stray_loops.is_spoiled()
+    cleanup.after_attempt(execution, report)
+    return stray_loops.thread_needs_replacing()
 
 
 def _has_thread(context: ThreadSensitiveContext) -> bool:
@@ -290,7 +296,7 @@ def _has_thread(context: ThreadSensitiveContext) -> bool:
     return context in SyncToAsync.context_to_thread_executor
 
 
-async def _in_thread[T](function: Callable[[], T]) -> T:
+async def _call_in_slot_thread[T](function: Callable[[], T]) -> T:
     """Run a function in the current slot's thread."""
     return await sync_to_async(function)()
 
@@ -301,7 +307,7 @@ def _task_factory(
     """Create a task as asyncio does, and record it if a handler has started it."""
     context = options.get("context")
     task = asyncio.Task(coroutine, loop=loop, **options)
-    started = context.get(_started) if context is not None else _started.get()
+    started = context.get(_spawned_work) if context is not None else _spawned_work.get()
     if started is not None:
         started.tasks.add(task)
         task.add_done_callback(started.tasks.discard)

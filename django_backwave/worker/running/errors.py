@@ -16,59 +16,59 @@ from django_backwave.core.outcome import (
     path_of_class,
 )
 from django_backwave.exceptions import Stopped
-from django_backwave.store.database.errors import message_of
+from django_backwave.store.database.errors import safe_message
 from django_backwave.worker import clock
 
 #: A longer message is cut at its end.
-MESSAGE_LENGTH = 4_000
+MAX_MESSAGE_LENGTH = 4_000
 
 #: A longer traceback is cut at its beginning.
-TRACEBACK_LENGTH = 30_000
+MAX_TRACEBACK_LENGTH = 30_000
 
 #: The packages whose frames come before the handler's in a traceback.
-_CALLERS = ("django_backwave.worker.running.", "django_backwave.features.")
+_WORKER_PACKAGES = ("django_backwave.worker.running.", "django_backwave.features.")
 
-_STOPS = (*system.STOP_SIGNALS, *system.OTHER_STOP_SIGNALS)
+_STOP_SIGNALS = (*system.STOP_SIGNALS, *system.OTHER_STOP_SIGNALS)
 
 #: The exit codes of a subprocess ended by a stop signal: as reported by Python, by a shell, and by ffmpeg.
-_STOPPED_CODES = (*(-each for each in _STOPS), *(128 + each for each in _STOPS), 255)
+_STOP_SIGNAL_EXIT_CODES = (*(-each for each in _STOP_SIGNALS), *(128 + each for each in _STOP_SIGNALS), 255)
 
 #: A handler may see its subprocess die up to this long before it is notified of the worker's stop.
-STOP_HEARD_WITHIN = 1.0
+STOP_NOTICE_SECONDS = 1.0
 
 
-def alone(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """Unwrap an exception group that has only one member. A TaskGroup always raises a group."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
-def means_stop(error: BaseException) -> bool:
+def is_stop_exception(error: BaseException) -> bool:
     """Whether an exception, or every member of a group, means that the handler stopped on request."""
     if isinstance(error, BaseExceptionGroup):
-        return all(means_stop(leaf) for leaf in error.exceptions)
+        return all(is_stop_exception(leaf) for leaf in error.exceptions)
     return isinstance(error, Stopped | CancelledError)
 
 
-def died_of_stop(error: BaseException, switch: StopSwitch) -> bool:
+def is_caused_by_stop_signal(error: BaseException, switch: StopSwitch) -> bool:
     """Whether a handler has raised because the worker's stop signal has also ended its subprocess."""
-    if not _tells_of_signal(error):
+    if not _reports_signalled_subprocess(error):
         return False
-    end = clock.monotonic() + STOP_HEARD_WITHIN
+    end = clock.monotonic() + STOP_NOTICE_SECONDS
     # In a runner, reading ``switch.reason`` also refreshes ``switch.leaving``.
-    while switch.reason is None and not switch.leaving and clock.monotonic() < end:
+    while switch.reason is None and not switch.shutting_down and clock.monotonic() < end:
         time.sleep(0.02)
-    return switch.leaving
+    return switch.shutting_down
 
 
-def _tells_of_signal(error: BaseException | None) -> bool:
+def _reports_signalled_subprocess(error: BaseException | None) -> bool:
     """Whether an error or one of its causes reports a subprocess that a stop signal may have ended."""
     for _ in range(10):  # bounded, because the causes may form a cycle
         if error is None:
             break
         if isinstance(error, CalledProcessError):
-            return error.returncode in _STOPPED_CODES
+            return error.returncode in _STOP_SIGNAL_EXIT_CODES
         if isinstance(error, BrokenExecutor):  # a process pool doesn't report how its process ended
             return True
         if isinstance(error, BaseExceptionGroup):
@@ -78,31 +78,31 @@ def _tells_of_signal(error: BaseException | None) -> bool:
     return False
 
 
-def handlers_frames(frames: TracebackType | None) -> TracebackType | None:
+def strip_worker_frames(frames: TracebackType | None) -> TracebackType | None:
     """Return a traceback without the worker's own frames at its top."""
     handler_frames = frames
     while handler_frames is not None:
-        if not str(handler_frames.tb_frame.f_globals.get("__name__")).startswith(_CALLERS):
+        if not str(handler_frames.tb_frame.f_globals.get("__name__")).startswith(_WORKER_PACKAGES):
             break
         handler_frames = handler_frames.tb_next
     return handler_frames or frames
 
 
-def describe(error: BaseException) -> ErrorInfo:
+def describe_error(error: BaseException) -> ErrorInfo:
     """Return an exception's class, message and traceback as text that any database can store."""
     kind = type(error)
-    message = message_of(error)
+    message = safe_message(error)
     try:
         text = "".join(traceback.format_exception(error))
     except BaseException as broken:
         text = f"<formatting the traceback raised {type(broken).__name__}>"
     return ErrorInfo(
-        class_path=storable(path_of_class(kind)),
-        message=storable(message)[:MESSAGE_LENGTH],
-        traceback=storable(text)[-TRACEBACK_LENGTH:],
+        class_path=to_storable_text(path_of_class(kind)),
+        message=to_storable_text(message)[:MAX_MESSAGE_LENGTH],
+        traceback=to_storable_text(text)[-MAX_TRACEBACK_LENGTH:],
     )
 
 
-def storable(text: str) -> str:
+def to_storable_text(text: str) -> str:
     """Replace the characters that databases reject: NUL and lone surrogates."""
     return text.replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace").decode()

@@ -16,15 +16,15 @@ def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
         if error is None:
             code = 0
         elif not isinstance(error, SystemExit):
-            _print("".join(traceback.format_exception(error)))
+            _write_stderr("".join(traceback.format_exception(error)))
         elif error.code is None or isinstance(error.code, int):
             code = (error.code or 0) & 0xFF
         else:
-            _print(f"{error.code}\n")
+            _write_stderr(f"{error.code}\n")
     finally:
         os._exit(code)
 
 
-def _print(text: str) -> None:
+def _write_stderr(text: str) -> None:
     # Avoid sys.stderr, whose lock another thread may have held at the fork.
     os.write(2, text.encode(errors="backslashreplace"))

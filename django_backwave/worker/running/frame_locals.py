@@ -9,14 +9,14 @@ from typing import Any
 
 #: Frames with these flags are not cleared on Python 3.12, where that would close a suspended generator or
 #: coroutine. Later versions raise an error instead.
-_SPARED = (
+_SKIPPED_CODE_FLAGS = (
     inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
     if sys.version_info < (3, 13)
     else 0
 )
 
 
-class Bound(partial[Any]):
+class BoundHandler(partial[Any]):
     """A handler bound to its arguments. Its ``repr`` hides the arguments."""
 
     __slots__ = ()
@@ -25,7 +25,7 @@ class Bound(partial[Any]):
         return "<a handler with its arguments>"
 
 
-def forget_variables(error: BaseException) -> None:
+def clear_package_frames(error: BaseException) -> None:
     """Clear this package's frames in an exception, its causes and its group members. Keep all others."""
     seen: set[int] = set()
     left: list[BaseException | None] = [error]
@@ -37,6 +37,6 @@ def forget_variables(error: BaseException) -> None:
         left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         for frame, _ in walk_tb(each.__traceback__):
             is_in_package = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
-            if is_in_package and not frame.f_code.co_flags & _SPARED:
+            if is_in_package and not frame.f_code.co_flags & _SKIPPED_CODE_FLAGS:
                 with suppress(RuntimeError):  # the frame is still executing
                     frame.clear()

@@ -12,16 +12,16 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.client.context import Once, StopSwitch
-from django_backwave.client.name_checks import check_mark
+from django_backwave.client.name_checks import check_mark_name
 from django_backwave.client.payload import encode_result
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
-from django_backwave.store.database.open_transactions import autocommits
+from django_backwave.store.database.open_transactions import is_in_autocommit
 from django_backwave.store.running import marks
 from django_backwave.worker.database import session_changes, slot_connections
 from django_backwave.worker.database.connections import drop_if_dead
-from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
+from django_backwave.worker.database.sessions import MAX_STATEMENT_SECONDS, second_connection
 
 
 class MarkWriter(NamedTuple):
@@ -35,16 +35,16 @@ class MarkWriter(NamedTuple):
     own_using: str
     lease: float | None
 
-    @session_changes.ours()
+    @session_changes.untracked()
     def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
         """Call a store function. ``may_connect``: whether this thread's connection may be opened for it."""
         connection = connections[self.using]
-        if (may_connect or connection.connection is not None) and autocommits(self.using):
+        if (may_connect or connection.connection is not None) and is_in_autocommit(self.using):
             try:
                 return write(using=self.using)
             except (DatabaseError, InterfaceError):
                 drop_if_dead(self.using)
-        with second_connection(self.own_using, lease=self.lease or 2 * LONGEST_STATEMENT) as alias:
+        with second_connection(self.own_using, lease=self.lease or 2 * MAX_STATEMENT_SECONDS) as alias:
             return write(using=alias)
 
 
@@ -68,7 +68,7 @@ class OnceBlock:
         The fence needs ``job`` and ``worker``. ``refuse`` raises NotOnce if the mark could not be committed.
         ``recording`` wraps each write. ``thread`` is the id of the handler's thread.
         """
-        self._name = check_mark(name)
+        self._name = check_mark_name(name)
         self._job = job
         self._worker = worker
         self._writer = writer
@@ -78,18 +78,18 @@ class OnceBlock:
         self._refuse = refuse
         self._once: Once | None = None
 
-    @session_changes.ours()
+    @session_changes.untracked()
     def __enter__(self) -> Once:
         """Mark the effect as begun."""
         _refuse_event_loop(self._name)
         self._refuse()
-        marked = self._write(partial(marks.begin, self._job.key, self._name, worker=self._worker))
+        marked = self._write(partial(marks.begin_effect, self._job.key, self._name, worker=self._worker))
         if marked is None:
-            self._stop()
+            self._raise_lease_lost()
         self._once = Once(first=marked.first, done=marked.done, result=marked.result)
         return self._once
 
-    @session_changes.ours()
+    @session_changes.untracked()
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -99,9 +99,11 @@ class OnceBlock:
             return
         result = encode_result(f"context.once({self._name!r})", once.result)
         self._refuse()
-        finish = partial(marks.put, self._job.key, self._name, done=True, result=result, worker=self._worker)
+        finish = partial(
+            marks.write_mark, self._job.key, self._name, done=True, result=result, worker=self._worker
+        )
         if not self._write(finish):
-            self._stop()
+            self._raise_lease_lost()
 
     async def __aenter__(self) -> Once:
         """Run ``__enter__`` in the slot's thread."""
@@ -117,7 +119,7 @@ class OnceBlock:
         is_only_for_mark = connection.connection is None
         once = self.__enter__()
         if is_only_for_mark:
-            slot_connections.lend_meanwhile(connection)
+            slot_connections.give_up_during_shortage(connection)
         return once
 
     async def __aexit__(
@@ -131,7 +133,7 @@ class OnceBlock:
         with self._recording():
             return self._writer.write(write, may_connect=self._thread in (None, threading.get_ident()))
 
-    def _stop(self) -> NoReturn:
+    def _raise_lease_lost(self) -> NoReturn:
         self._switch.request_stop(StopReason.LEASE_LOST)
         raise Stopped(StopReason.LEASE_LOST)
 

@@ -5,7 +5,7 @@ import traceback
 from itertools import dropwhile
 from types import FrameType
 
-from django_backwave.worker.running.errors import TRACEBACK_LENGTH, storable
+from django_backwave.worker.running.errors import MAX_TRACEBACK_LENGTH, to_storable_text
 
 
 def stack_of_thread(thread: int) -> str:
@@ -15,7 +15,7 @@ def stack_of_thread(thread: int) -> str:
     frames = list(traceback.walk_stack(innermost))[::-1]
     handlers_frames = list(dropwhile(lambda each: _leads_to_handler(each[0]), frames))
     lines = traceback.StackSummary.extract(handlers_frames or frames).format()
-    return storable("".join(lines))[-TRACEBACK_LENGTH:]
+    return to_storable_text("".join(lines))[-MAX_TRACEBACK_LENGTH:]
 
 
 def as_log_suffix(stack: str) -> str:

@@ -15,22 +15,22 @@ from django_backwave.logs import get_logger
 logger = get_logger("worker")
 
 
-class _Thread(threading.local):
-    is_spoiled = False
+class _ThreadState(threading.local):
+    needs_replacing = False
 
 
-_thread = _Thread()
+_thread = _ThreadState()
 
 
-def clear(name: str) -> None:
+def clear_running_loop(name: str) -> None:
     """Clear any loop that the job called ``name`` has left running. Call this as soon as its handler ends."""
     # With DJANGO_ALLOW_ASYNC_UNSAFE, Django works despite a running loop, so a handler may keep one.
     if asyncio._get_running_loop() is not None and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
-        _clear(name)
+        _clear_and_warn(name)
 
 
 @contextmanager
-def same_loop(name: str) -> Iterator[None]:
+def restoring_running_loop(name: str) -> Iterator[None]:
     """Restore the thread's running loop, or its lack of one, after the block.
 
     Use this inside a transaction. Django finds the transaction's connection only under the same loop as when
@@ -41,15 +41,15 @@ def same_loop(name: str) -> Iterator[None]:
         yield
     finally:
         if before is None and asyncio._get_running_loop() is not None:
-            _clear(name)
+            _clear_and_warn(name)
         elif asyncio._get_running_loop() is not before:  # the handler has stopped a loop that ran before
             asyncio._set_running_loop(before)
-            _thread.is_spoiled = True
+            _thread.needs_replacing = True
 
 
-def _clear(name: str) -> None:
+def _clear_and_warn(name: str) -> None:
     asyncio._set_running_loop(None)
-    _thread.is_spoiled = True
+    _thread.needs_replacing = True
     logger.warning(
         "action=loop_left_running name=%s thread=%s: the handler left an event loop running in its thread. "
         "Stop what it starts, such as Playwright, in a with or finally block",
@@ -58,12 +58,12 @@ def _clear(name: str) -> None:
     )
 
 
-def is_spoiled() -> bool:
+def thread_needs_replacing() -> bool:
     """Whether this thread had a stray loop. The library that owned the loop still has state in the thread."""
-    return _thread.is_spoiled
+    return _thread.needs_replacing
 
 
-def replacing_spoiled(work: Callable[[], None]) -> None:
+def run_with_thread_replacement(work: Callable[[], None]) -> None:
     """Call ``work``. Whenever it returns and its thread needs replacing, call it again in a new thread.
 
     The original thread waits meanwhile, so that the worker can keep monitoring only that one.
@@ -72,7 +72,7 @@ def replacing_spoiled(work: Callable[[], None]) -> None:
 
     def run() -> None:
         work()
-        if is_spoiled():
+        if thread_needs_replacing():
             needs_new_thread.set()
 
     run()

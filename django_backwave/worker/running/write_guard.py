@@ -17,30 +17,32 @@ from django.db.backends.signals import connection_created
 from django_backwave import conf, mistakes, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
-from django_backwave.worker.database.connections import of_all_threads
+from django_backwave.worker.database.connections import connections_of_all_threads
 
 #: Matches a statement that writes. Comments or common table expressions may come first.
-_WRITES = re.compile(
+_WRITE_STATEMENT = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
     re.IGNORECASE | re.DOTALL,
 )
 
 #: On SQLite, these would block on the handler's own lock, before the guard could see the write that follows.
-_LOCKS = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
+_SQLITE_LOCK_STATEMENTS = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
 
 #: Statements that end a transaction. The second pattern matches the implicit commits of MariaDB and MySQL.
-_ENDS = re.compile(r"\s*(?:COMMIT|END|ROLLBACK)(?:\s+(?:WORK|TRANSACTION))?\s*(?:;|$)", re.IGNORECASE)
-_ENDS_ON_MYSQL = re.compile(
+_ENDS_TRANSACTION = re.compile(
+    r"\s*(?:COMMIT|END|ROLLBACK)(?:\s+(?:WORK|TRANSACTION))?\s*(?:;|$)", re.IGNORECASE
+)
+_ENDS_TRANSACTION_ON_MYSQL = re.compile(
     r"\s*(?:(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY)|ALTER|RENAME|TRUNCATE|LOCK)\s", re.IGNORECASE
 )
 
 
-type Run = Callable[..., Any]
+type Execute = Callable[..., Any]
 
 
 def is_write(sql: Any) -> bool:
     """Whether a statement changes rows."""
-    return bool(_WRITES.match(str(sql)))
+    return bool(_WRITE_STATEMENT.match(str(sql)))
 
 
 def _is_celery_result(sql: Any) -> bool:
@@ -55,18 +57,20 @@ class _Transaction:
         self.using, self.connection, self.name = using, connections[using], name
         self.is_open = True
         # A router that doesn't ask for the current shard would send every shard's writes to the default.
-        self.others = (*conf.shards(), DEFAULT_DB_ALIAS) if shards.known(using) else ()
+        self.shard_aliases = (*conf.shards(), DEFAULT_DB_ALIAS) if shards.alias_if_sharded(using) else ()
         self.refused: list[NotAtomic] = []
 
-    def excludes(self, alias: str, sql: Any) -> bool:
-        return alias != self.using and alias in self.others and not _is_celery_result(sql)
+    def is_forbidden_alias(self, alias: str, sql: Any) -> bool:
+        return alias != self.using and alias in self.shard_aliases and not _is_celery_result(sql)
 
     def refuse(self, text: str) -> NoReturn:
         self.refused.append(NotAtomic(text))
         raise self.refused[-1]
 
     def warn_if_ended_by(self, sql: str) -> None:
-        if _ENDS.match(sql) or (self.connection.vendor == "mysql" and _ENDS_ON_MYSQL.match(sql)):
+        if _ENDS_TRANSACTION.match(sql) or (
+            self.connection.vendor == "mysql" and _ENDS_TRANSACTION_ON_MYSQL.match(sql)
+        ):
             mistakes.warn(
                 "ended_transaction",
                 self.name,
@@ -84,14 +88,16 @@ class _Transaction:
                 f"{self.using!r}, so that write can be repeated. Make it safe to repeat, without atomic.",
             )
 
-    def guard_other_alias(self, run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    def guard_other_alias(
+        self, run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]
+    ) -> Any:
         if is_write(sql):
             self.refuse(
                 f"This atomic job is in database {self.using!r}, but its handler writes to "
                 f"{context['connection'].alias!r}, outside of its transaction. "
                 + (
                     "Let your router return current_shard(), and reach other databases through the outbox."
-                    if self.others
+                    if self.shard_aliases
                     else f"Let the router of this worker's process send jobs and data to {self.using!r}."
                 )
             )
@@ -126,37 +132,37 @@ def writing_only_to(using: str, name: str) -> Iterator[None]:
 @cache
 def _guard_all_connections() -> None:
     """Guard every connection. This first runs for an atomic handler, so web processes pay nothing."""
-    connection_created.connect(_guard)
-    for connection in of_all_threads():
-        _guard(connection)
+    connection_created.connect(_install_guard)
+    for connection in connections_of_all_threads():
+        _install_guard(connection)
 
 
-def _guard(connection: Any, **_: Any) -> None:
+def _install_guard(connection: Any, **_: Any) -> None:
     if _guard_other_connection not in connection.execute_wrappers:
         # Insert at the front, because ``execute_wrapper()`` removes the last item when its block ends.
         connection.execute_wrappers.insert(0, _guard_other_connection)
 
 
-def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _guard_other_connection(run: Execute, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     transaction, connection = _current.get(), context["connection"]
     if transaction is None or not transaction.is_open:
         return run(sql, params, many, context)
     if connection is transaction.connection:
         transaction.warn_if_ended_by(str(sql))
-    elif connection.alias == transaction.using and (is_write(sql) or sql in _LOCKS):
+    elif connection.alias == transaction.using and (is_write(sql) or sql in _SQLITE_LOCK_STATEMENTS):
         transaction.refuse(
             f"This handler writes to {transaction.using!r} by a second connection, which would commit "
-            f"outside its transaction, and again at each attempt. {_remedy()} "
+            f"outside its transaction, and again at each attempt. {_second_connection_advice()} "
             "For a write that should commit by itself, use another alias."
         )
-    elif transaction.excludes(connection.alias, sql):
+    elif transaction.is_forbidden_alias(connection.alias, sql):
         return transaction.guard_other_alias(run, sql, params, many, context)
     elif connection.alias == DEFAULT_DB_ALIAS:
         transaction.warn_if_outside(str(sql))
     return run(sql, params, many, context)
 
 
-def _remedy() -> str:
+def _second_connection_advice() -> str:
     if asyncio._get_running_loop() is not None:
         return (
             "Django takes another connection while an event loop runs in the thread, as inside "

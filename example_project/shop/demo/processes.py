@@ -21,7 +21,7 @@ from django.db import DatabaseError, connection
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from django_backwave import schedules
-from django_backwave.system import start, why_no_workers
+from django_backwave.system import start_process, unsupported_python_reason
 from shop.demo.show import DemoFailed, wait_until
 from shop.jobs import nightly
 from shop.system import HAS_SIGNALS
@@ -40,7 +40,7 @@ class WorkerProcess:
         self.log_file = folder / f"worker-{label}.log"
         with self.log_file.open("w") as log:
             # Unlike Popen, it gives the worker's own process on Windows, and not a launcher's.
-            self._process = start(
+            self._process = start_process(
                 [sys.executable, str(MANAGE), "backwave_worker", *options],
                 os.environ,
                 stdin=subprocess.DEVNULL,
@@ -169,7 +169,7 @@ def own_surroundings(folder: Path | None = None) -> Iterator[Path]:
     The database is migrated. On PostgreSQL it stands beside the one in DATABASE_URL, and is dropped
     at the end, as the folder is unless one was given.
     """
-    if refusal := why_no_workers():
+    if refusal := unsupported_python_reason():
         raise DemoFailed(refusal)
     setup_test_environment()  # for Django's test client, which plays the customers
     logging.getLogger("django.request").setLevel(logging.ERROR)  # an order is to be answered 409

@@ -20,11 +20,11 @@ from django.utils.translation import gettext_lazy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.client.arguments.decode import rebuilt
+from django_backwave.client.arguments.decode import decode_call
 from django_backwave.client.arguments.encode import encode_call
-from django_backwave.client.arguments.type_tags import call_in
+from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import plain_json
+from django_backwave.client.payload import to_plain_json
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.app.models import Entry
@@ -96,7 +96,7 @@ AS_BEFORE = st.recursive(
 
 def carried(value, task=show, reader=None):
     text = encode_call(task, [], {"value": value}).text
-    return rebuilt(reader or task, call_in(text)).kwargs["value"]
+    return decode_call(reader or task, parse_payload(text)).kwargs["value"]
 
 
 def declaring(*types):
@@ -107,9 +107,9 @@ def declaring(*types):
 @given(VALUES)
 def test_what_goes_in_comes_out_and_its_tags_can_be_enqueued_again(value):
     text = encode_call(show, [value], {"$named": value}).text
-    stored = call_in(text)
+    stored = parse_payload(text)
 
-    assert repr(rebuilt(show, stored)[:2]) == repr(([value], {"$named": value}))
+    assert repr(decode_call(show, stored)[:2]) == repr(([value], {"$named": value}))
     assert encode_call(show, stored.args, stored.kwargs).text == text
 
 
@@ -125,7 +125,7 @@ def test_what_the_last_release_took_has_the_same_text_whatever_the_annotations_s
 @quick
 @given(AS_BEFORE)
 def test_what_passes_as_json_is_stored_as_json_also_beside_a_tag(value):
-    plain = plain_json(value)
+    plain = to_plain_json(value)
 
     assert encode_call(show, [value], {}).text == encode_json({"args": [plain], "kwargs": {}})
     assert encode_json(carried([value, DAY])[0]) == encode_json(plain)

@@ -12,7 +12,7 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.client.arguments.declared_classes import classes_named, declared_by
+from django_backwave.client.arguments.declared_classes import classes_named, find_declared_classes
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
@@ -93,7 +93,7 @@ def define(request, tmp_path, monkeypatch):
     ],
 )
 def test_what_an_annotation_declares(define, annotation, names):
-    assert sorted(declared_by(define(annotation)).classes) == names.split()
+    assert sorted(find_declared_classes(define(annotation)).classes) == names.split()
 
 
 def test_a_dataclass_that_is_a_mapping_passes_as_json(define):
@@ -118,7 +118,7 @@ def test_types_takes_only_what_can_be_stored(types):
 
 
 def manifest_of(*types):
-    entry = manifest._entry(task_at("shop.send", json_only=False, types=types))
+    entry = manifest._build_entry(task_at("shop.send", json_only=False, types=types))
     return manifest.loads(manifest.dumps({"send": entry}))
 
 
@@ -127,7 +127,7 @@ def test_a_manifest_has_types_only_for_jobs_with_classes():
 
     assert '"types"' not in manifest.dumps(old)
     assert new["send"] == replace(old["send"], types={"Address": ["floor=...", "street"]})
-    assert manifest.breaches(old, new) == []
+    assert manifest.find_breaking_changes(old, new) == []
 
 
 @pytest.mark.parametrize(
@@ -149,6 +149,6 @@ def test_a_manifest_has_types_only_for_jobs_with_classes():
     ],
 )
 def test_a_manifest_finds_changes_that_strand_jobs(before, after, told):
-    lines = manifest.breaches(manifest_of(before), manifest_of(after))
+    lines = manifest.find_breaking_changes(manifest_of(before), manifest_of(after))
 
     assert [told in line for line in lines] == ([True] if told else [])

@@ -28,7 +28,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job, Schedule
 from django_backwave.store.operate.run_again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
-from django_backwave.worker.running.binding import arguments_of
+from django_backwave.worker.running.binding import load_arguments
 from tests.admin.conftest import staff
 from tests.app.models import Entry, GiftVoucher, Seat, Voucher
 from tests.client.arguments import damaged
@@ -142,7 +142,7 @@ def test_keys_in_a_repeated_hour_are_two_rows(entry, key_field):
     references = set()
     for fold in (0, 1):
         entry.pk = datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=fold)
-        references.add(Reference.to(entry))
+        references.add(Reference.for_instance(entry))
 
     assert len(references) == 2
 
@@ -165,7 +165,7 @@ def test_a_custom_primary_key_counts_as_its_text(entry, key_field):
     assert receipt.enqueue(entry, DAY).key == receipt.enqueue(str(entry.pk), DAY).key
     row = Job.objects.filter(pk=limited.enqueue(entry).id)
     lane, payload = row.values_list("lane", Job.as_stored("payload")).get()
-    assert lanes._lane_of_stored(limited, payload) == lane == "typed-tenants/h3"
+    assert lanes._lane_for_payload(limited, payload) == lane == "typed-tenants/h3"
 
 
 class Router:
@@ -231,7 +231,7 @@ def test_no_damaged_tag_is_routed_and_none_imports_or_reads_anything(django_asse
     modules = set(sys.modules)
 
     with django_assert_num_queries(0):
-        assert [text for text in damaged.PAYLOADS if not isinstance(arguments_of(show, text), str)] == []
+        assert [text for text in damaged.PAYLOADS if not isinstance(load_arguments(show, text), str)] == []
 
     assert set(sys.modules) == modules
 
@@ -317,7 +317,7 @@ def test_a_worker_finds_the_lane_of_the_enqueue_without_a_query(django_assert_nu
         lane, payload = row.values_list("lane", Job.as_stored("payload")).get()
 
         with django_assert_num_queries(0):
-            assert lanes._lane_of_stored(limited, payload) == lane == f"typed-tenants/{text}"
+            assert lanes._lane_for_payload(limited, payload) == lane == f"typed-tenants/{text}"
 
 
 @pytest.mark.parametrize(
@@ -333,7 +333,7 @@ def test_a_job_keeps_its_tenant_if_another_argument_no_longer_fits(
 ) -> None:
     payload = json.dumps({"args": args, "kwargs": ["typed/1", kwargs]})
 
-    assert lanes._lane_of_stored(limited, payload) == f"typed-tenants/{tenant}"
+    assert lanes._lane_for_payload(limited, payload) == f"typed-tenants/{tenant}"
 
 
 def test_a_limited_job_after_another_runs_in_its_own_lane(entry):

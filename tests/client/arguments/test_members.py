@@ -9,7 +9,7 @@ from enum import Enum, Flag, IntEnum, StrEnum
 import pytest
 
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.keys import as_key
+from django_backwave.client.keys import parse_key
 from django_backwave.management import manifest
 from tests.client.arguments.classes import Address
 
@@ -25,13 +25,13 @@ def text_of(key, *, types=(), default=None, **annotations):
 
     send.__annotations__ = annotations
     task = BackWaveTask.unchecked(
-        func=send, job_name="send", json_only=False, key=as_key(key, "key"), types=types
+        func=send, job_name="send", json_only=False, key=parse_key(key, "key"), types=types
     )
-    return manifest.dumps({"send": manifest._entry(task)})
+    return manifest.dumps({"send": manifest._build_entry(task)})
 
 
 def breaches(before, after):
-    return manifest.breaches(manifest.loads(before), manifest.loads(after))
+    return manifest.find_breaking_changes(manifest.loads(before), manifest.loads(after))
 
 
 def holding(kind):

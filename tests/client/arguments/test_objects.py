@@ -10,7 +10,7 @@ import pytest
 from django.utils.functional import cached_property
 from pydantic import Field, create_model
 
-from django_backwave.client.arguments.display import value_text
+from django_backwave.client.arguments.display import format_value
 from django_backwave.client.arguments.encode import encode_call
 from django_backwave.exceptions import InvalidArguments
 from django_backwave.management import manifest
@@ -135,8 +135,8 @@ def test_flags_need_a_name_for_each_bit():
 def test_flags_and_extra_values_are_spelled_out():
     args = encode_call(show, [~Access(0), Access(0), Customer(Name="Ana", more=1)], {}).call.args
 
-    assert value_text(args).startswith("[Access.READ|WRITE, Access(0), Customer(name=")
-    assert value_text(args).endswith(", more=1)]")
+    assert format_value(args).startswith("[Access.READ|WRITE, Access(0), Customer(name=")
+    assert format_value(args).endswith(", more=1)]")
 
 
 def model(config=None, **fields):
@@ -175,7 +175,7 @@ def test_a_new_default_that_needs_validation_counts_as_none(before, after):
     with pytest.raises(InvalidArguments, match=r"'tax' of Bill is not stored.*needs validation"):
         changed(before(), after)
 
-    [line] = manifest.breaches(manifest_of(before), manifest_of(after))
+    [line] = manifest.find_breaking_changes(manifest_of(before), manifest_of(after))
     assert "may lack Bill.tax" in line
 
 

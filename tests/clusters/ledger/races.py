@@ -11,8 +11,8 @@ from django.db import DatabaseError, connections, transaction
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
-from django_backwave.store.latches.stranded import Search
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.stranded import StrandedChildScan
+from django_backwave.store.latches.sweep import LatchSweeper
 from tests import factories
 from tests.clusters.ledger import jobs, orders
 from tests.clusters.ledger.models import Entry, Order
@@ -73,8 +73,8 @@ def _force(race) -> str:
         connections.close_all()
         return "refused"
     _spread()
-    Sweeper().sweep(using=FIRST)
-    stranded = Search().step(using=FIRST)
+    LatchSweeper().sweep(using=FIRST)
+    stranded = StrandedChildScan().step(using=FIRST)
     _spread()
     if not question():
         return "silently wrong"

@@ -31,12 +31,12 @@ def tasks(folder, settings):
     known = registry._registry
     # Other tests' jobs may have the names of these tasks.
     others = {name: task for name, task in known._tasks.items() if name not in project.app.tasks}
-    internal_signals.cut_short.connect(apps._tell_celery)
+    internal_signals.jobs_cut_short.connect(apps._end_celery_results)
     with (
         mock.patch.multiple(known, _tasks=others, _builtin=known._builtin),
         mock.patch.dict(declarations._declared),
     ):
         discovery.discover()
         yield project
-    internal_signals.cut_short.disconnect(apps._tell_celery)
-    discovery._done_for = None
+    internal_signals.jobs_cut_short.disconnect(apps._end_celery_results)
+    discovery._discovered_modules = None

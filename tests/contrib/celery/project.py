@@ -72,7 +72,7 @@ def spell(value):
 
 @app.task(name="alive")
 def alive():
-    kinds = ("InsideExecution", "Request")
+    kinds = ("ChildExecution", "Request")
     return sorted(name for each in gc.get_objects() if (name := type(each).__name__) in kinds)
 
 

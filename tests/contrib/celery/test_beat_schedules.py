@@ -93,10 +93,10 @@ def test_the_entrys_own_headers_are_sent_and_the_sender_makes_no_other_work(run_
     headers = {"colour": "red"}
     run_entry("add", 1, 2, headers=headers)
 
-    message = Message.of_row(Job.objects.get(name="add"))
+    message = Message.from_job(Job.objects.get(name="add"))
     assert (message.headers["colour"], message.headers["celery_beat_task"]) == ("red", True)
     assert SENDER_HEADER not in headers
-    assert message.repeats(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
+    assert message.is_same_work_as(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_the_headers_of_a_route_are_sent(run_entry, tasks, monkeypatch):
 
     run_entry("add", 1, 2)
 
-    assert Message.of_row(Job.objects.get(name="add")).headers["tenant"] == "acme"
+    assert Message.from_job(Job.objects.get(name="add")).headers["tenant"] == "acme"
 
 
 @pytest.mark.usefixtures("older_beat")
@@ -133,10 +133,10 @@ def test_a_task_class_can_pass_headers_of_its_own(run_entry, tasks, monkeypatch,
 
 def test_a_child_with_the_headers_of_the_task_does_not_hide_its_failure(run_entry, tasks, operator):
     run_entry("fail")
-    request = Message.of_row(Job.objects.get(name="fail")).request()
+    request = Message.from_job(Job.objects.get(name="fail")).request()
 
     tasks.add.apply_async((1, 2), headers=Context(request.request_dict).headers)
     run_jobs()
 
-    assert SENDER_HEADER in Message.of_row(Job.objects.get(name="add")).headers
+    assert SENDER_HEADER in Message.from_job(Job.objects.get(name="add")).headers
     assert badges(operator) == ["last job is a dead letter", "dead-lettered"]

@@ -18,7 +18,7 @@ from django.db import connection, transaction
 
 from django_backwave import why
 from django_backwave.core.outcome import ErrorInfo
-from django_backwave.core.tally import error_in
+from django_backwave.core.tally import error_class_of
 from django_backwave.models import Attempt, Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.admin.conftest import staff, url
@@ -246,7 +246,7 @@ def test_a_retry_is_known_by_the_exception_of_its_task(tasks, caplog, passes_it)
     assert "ended with ConnectionError" in why(sent.id).reasons[0].text
     assert [job.details.error for job in listed.context["cl"].result_list] == ["ConnectionError"]
     assert [each for each in ("TaskRetry", "s3cret") if each in page + listed.text] == []
-    assert error_in(Mock(error=error)) == "ConnectionError"
+    assert error_class_of(Mock(error=error)) == "ConnectionError"
     ends = [each for each in caplog.records if getattr(each, "action", None) == "attempt_ended"]
     assert [each.error_class for each in ends] == ["builtins.ConnectionError"]
     # Workers of 0.3.0 count a task's retries by this text.

@@ -14,8 +14,8 @@ from django.db import OperationalError, connection, connections
 
 from django_backwave import JobState, operations
 from django_backwave.contrib.celery.messages import Message
-from django_backwave.contrib.celery.sending import Outgoing
-from django_backwave.core.outcome import DATA_REFUSED, timed_out
+from django_backwave.contrib.celery.sending import OutgoingTask
+from django_backwave.core.outcome import DATA_REFUSED, timeout_outcome
 from django_backwave.core.protocol import Report
 from django_backwave.models import Job
 from django_backwave.store.claim.claim import claim
@@ -83,7 +83,7 @@ def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeu
     operations.requeue(ids("books"))
     run()
 
-    bodies = [Message.of_row(job).request().chord for job in Job.objects.filter(name="add")]
+    bodies = [Message.from_job(job).request().chord for job in Job.objects.filter(name="add")]
     assert [(each["task"], each["options"].get("chord")) for each in bodies] == [("total", None)] * 2
 
 
@@ -157,7 +157,7 @@ def test_a_requeue_lets_a_stopped_task_go_on_in_a_new_job(tasks):
 @pytest.mark.parametrize("terminate", [False, True])
 def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, terminate):
     needs_row_locks()
-    sent, write, revokes = tasks.flaky.delay(1, queue="mail", countdown=3600), Outgoing.write, []
+    sent, write, revokes = tasks.flaky.delay(1, queue="mail", countdown=3600), OutgoingTask.write, []
 
     def closing(function, **options):
         try:
@@ -171,7 +171,7 @@ def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, te
         wait_until(lambda: pool.submit(closing, somebody_waits).result() or revokes[0].done())
         write(outgoing, **options)
 
-    with ThreadPoolExecutor(2) as pool, mock.patch.object(Outgoing, "write", write_while_revoked):
+    with ThreadPoolExecutor(2) as pool, mock.patch.object(OutgoingTask, "write", write_while_revoked):
         run_jobs()
         revokes[0].result()
 
@@ -210,11 +210,11 @@ def test_a_requeued_task_that_replaces_itself_with_a_chain_runs_all_of_it(tasks)
 def cut_off(outcome):
     """End the first attempt of the only task, which has started."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
-    store.start(job.key, worker="w", using="default")
+    store.mark_started(job.key, worker="w", using="default")
     settle([Report(job, outcome, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
 
 
-@pytest.mark.parametrize("outcome", [timed_out(5), DATA_REFUSED], ids=["timed out", "lost"])
+@pytest.mark.parametrize("outcome", [timeout_outcome(5), DATA_REFUSED], ids=["timed out", "lost"])
 def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcome):
     sent = tasks.add.apply_async([1, 2], time_limit=5, link_error=[tasks.errback.s(), tasks.raises_back.s()])
     cut_off(outcome)
@@ -227,7 +227,7 @@ def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcom
 
 def test_a_hook_that_raises_after_a_time_out_leaves_one_task_failure(tasks):
     tasks.add.apply_async([1, 2], time_limit=5)
-    cut_off(timed_out(5))
+    cut_off(timeout_outcome(5))
 
     with (
         mock.patch.object(tasks.add, "on_failure", side_effect=LookupError),
@@ -241,7 +241,7 @@ def test_a_hook_that_raises_after_a_time_out_leaves_one_task_failure(tasks):
 @pytest.mark.parametrize("effect", [None, LookupError])
 def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effect):
     sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
-    cut_off(timed_out(5))
+    cut_off(timeout_outcome(5))
 
     with mock.patch.object(tasks.Heard, "on_timeout", side_effect=effect, create=True):
         assert run() == ["failed"]
@@ -252,7 +252,7 @@ def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effec
 
 def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
     sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
-    cut_off(timed_out(5))
+    cut_off(timeout_outcome(5))
 
     def failed(exception, **_):
         tasks.note("task_failure", type(exception).__name__)

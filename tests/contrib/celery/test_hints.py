@@ -33,7 +33,10 @@ class Project:
             if self.source:
                 app.config_from_object(SimpleNamespace(**self.places[self.source]), namespace=self.namespace)
             app.conf.update(self.in_code)
-            return [each.hint for each in (*celery_app._broker(app), *celery_app._unsupported(app))]
+            return [
+                each.hint
+                for each in (*celery_app._check_broker(app), *celery_app._check_unsupported_features(app))
+            ]
 
     def follow(self, hint):
         value = "backwave://" if '"backwave://"' in hint else "cache+memory://"

@@ -43,7 +43,7 @@ def test_a_fifth_value_in_the_tracer_s_tuple_stops_the_worker_before_it_takes_a_
     said = str(refused.value)
     assert said.startswith(f"Celery {celery.__version__} failed the worker's self-test in its tracer")
     assert "too many values to unpack" in said
-    assert f'pip install "{self_test.TESTED}"' in said
+    assert f'pip install "{self_test.TESTED_VERSIONS}"' in said
 
 
 def changed(owner, name, new=lambda *_, **__: None):

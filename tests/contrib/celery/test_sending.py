@@ -21,7 +21,7 @@ from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark, Worker
-from django_backwave.monitoring.why import celery_jobs
+from django_backwave.monitoring.why import find_celery_job_ids
 from django_backwave.store.claim.claim import claim
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.enqueue import enqueue
@@ -44,10 +44,10 @@ def no_sender_is_left(tasks):
     """The sender's connection would keep the test's database from being dropped."""
     from django.db import connections
 
-    from django_backwave.contrib.celery.connection import by_sender
+    from django_backwave.contrib.celery.connection import call_in_sender_thread
 
     yield
-    by_sender(connections.close_all)
+    call_in_sender_thread(connections.close_all)
 
 
 def test_a_task_is_a_job_with_its_options(tasks, settings):
@@ -214,7 +214,7 @@ def test_a_coroutine_can_send(tasks):
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_lost_reply_makes_one_job(tasks, is_written):
-    insert = enqueue.add_one
+    insert = enqueue.insert_one_without_time
 
     def lose(*args, **options):
         if is_written:
@@ -223,14 +223,16 @@ def test_a_lost_reply_makes_one_job(tasks, is_written):
         error.disposition = Disposition.UNKNOWN
         raise error
 
-    with mock.patch.object(enqueue, "add_one", lose):
+    with mock.patch.object(enqueue, "insert_one_without_time", lose):
         tasks.add.delay(1, 2)
 
     assert Job.objects.count() == 1
 
 
 def test_an_outage_is_kombu_s_error_only_outside_a_transaction(tasks):
-    with mock.patch.object(enqueue, "add_one", side_effect=OperationalError("away")) as insert:
+    with mock.patch.object(
+        enqueue, "insert_one_without_time", side_effect=OperationalError("away")
+    ) as insert:
         with pytest.raises(kombu_errors.OperationalError):
             tasks.add.delay(1, 2)
         assert insert.call_count == 4
@@ -378,7 +380,7 @@ def test_inspect_answers_with_celery_s_fields(tasks):
     tasks.add.delay(1, 2)
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     before = datetime.now(UTC)
-    celery_marks.start(job.key, worker="w", using="default")
+    celery_marks.mark_started(job.key, worker="w", using="default")
     worker = Worker(name="w", pid=7, names=["limited", "add"], queues=["news", "other"])
     worker.seen_at = worker.started_at = before
     inspect = tasks.app.control.inspect(limit=1)
@@ -450,7 +452,7 @@ def test_a_task_says_how_long_it_is_kept(tasks):
         discovery.discover()
     Job.objects.update(state=JobState.SUCCEEDED, finished_at=datetime.now(UTC) - timedelta(minutes=2))
 
-    assert keep_option.prune(registry.keeps(), keep_done=None, using="default") == 1
+    assert keep_option.prune(registry.keep_seconds_by_name(), keep_done=None, using="default") == 1
     assert Job.objects.get().name == tasks.add.name
 
 
@@ -459,7 +461,7 @@ def test_many_ids_are_looked_up_together(tasks, django_assert_num_queries):
     ids = [each.id for each in sent]
 
     with django_assert_num_queries(1):
-        found = celery_jobs(" ".join(ids), using="default")
+        found = find_celery_job_ids(" ".join(ids), using="default")
     with CaptureQueriesContext(connection) as queries:
         tasks.app.control.revoke([*ids, "without a job"])
 

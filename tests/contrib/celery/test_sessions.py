@@ -41,7 +41,7 @@ def test_a_first_query_may_come_after_the_server_has_closed_the_connection(tasks
     sent = tasks.lingers.delay(sends=True, then="SELECT 7")
 
     with worker("-c", "1"):
-        has_lingered(tasks, sent, seconds=session_changes.LATE)
+        has_lingered(tasks, sent, seconds=session_changes.LATE_FIRST_USE_SECONDS)
         ask(
             "default",
             "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE state = 'idle' "

@@ -8,8 +8,8 @@ from celery import chord, signals
 from celery.exceptions import TaskRevokedError
 
 from django_backwave import JobState, why
-from django_backwave.core.outcome import NOTHING
-from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.outcome import RETURNED_NONE
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.models import Job, Worker
 from django_backwave.store.claim.claim import claim
 from django_backwave.store.common.claim_types import ClaimRequest
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 def start(*, silent_for):
     """Start the first task on a worker that was last seen so many seconds ago."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
-    store.start(job.key, worker="w", using="default")
+    store.mark_started(job.key, worker="w", using="default")
     serve("w", now=job.claimed_at - timedelta(seconds=silent_for))
     return job
 
@@ -54,8 +54,10 @@ def test_a_frozen_worker_still_records_the_only_outcome(tasks, counted):  # noqa
         sent.revoke(terminate=True)
     assert (sent.state, counted, send.called) == ("REVOKED", [], False)
 
-    verdicts = settle([Report(job, NOTHING, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
-    assert list(verdicts.values()) == [Verdict.APPLIED]
+    verdicts = settle(
+        [Report(job, RETURNED_NONE, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default"
+    )
+    assert list(verdicts.values()) == [SettleVerdict.APPLIED]
 
 
 def test_a_result_that_the_dead_worker_has_stored_stays(tasks):

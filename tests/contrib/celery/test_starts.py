@@ -16,7 +16,7 @@ committing = pytest.mark.django_db(transaction=True)
 
 
 def start(job, using="default"):
-    return celery_marks.start(job.key, worker=WORKER, using=using)
+    return celery_marks.mark_started(job.key, worker=WORKER, using=using)
 
 
 @pytest.mark.django_db
@@ -24,12 +24,12 @@ def test_only_the_holder_of_a_wanted_job_starts_it():
     job, late, cancelled = claimed(now=None), lapsed(), claimed(now=None)
     actions.cancel([cancelled.job_id], using="default")
 
-    assert not celery_marks.start(job.key, worker="another", using="default")
-    assert not celery_marks.start(AttemptKey(job.job_id, 2), worker=WORKER, using="default")
+    assert not celery_marks.mark_started(job.key, worker="another", using="default")
+    assert not celery_marks.mark_started(AttemptKey(job.job_id, 2), worker=WORKER, using="default")
     assert [start(each) for each in (late, cancelled, job)] == [False, False, True]
-    assert celery_marks.started([job.job_id, late.job_id, cancelled.job_id], using="default") == {
-        job.job_id: 1
-    }
+    assert celery_marks.last_started_attempts(
+        [job.job_id, late.job_id, cancelled.job_id], using="default"
+    ) == {job.job_id: 1}
 
 
 @pytest.mark.django_db
@@ -37,7 +37,7 @@ def test_a_start_that_0_3_wrote_tells_of_two_successes():
     *earlier, last = (claimed(now=None) for _ in range(4))
     assert all(map(start, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])
-    assert marks.put(last.key, celery_marks.STARTED, result=names, worker=WORKER, using="default")
+    assert marks.write_mark(last.key, celery_marks.STARTED, result=names, worker=WORKER, using="default")
 
     assert [celery_marks.has_succeeded(each.key, using="default") for each in earlier] == [True, True, False]
 

@@ -13,19 +13,19 @@ from types import SimpleNamespace
 from django_backwave import Snooze, job
 from django_backwave.core.driver import driver, prefetch
 from django_backwave.features.runners import batch_permits, batches
-from django_backwave.features.runners.parent_execution import WatchingExecution
+from django_backwave.features.runners.parent_execution import ParentExecution
 from django_backwave.worker.running import slots
 from tests.app.models import Entry
 from tests.processes import append, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
-prefetch.WITHIN = driver.HAND_BACK_AFTER = 10_000.0
+prefetch.START_WITHIN_SECONDS = driver.HAND_BACK_SECONDS = 10_000.0
 slots.RESERVE_ONE_IN = 1
-batches.WITHIN = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
+batches.RESERVATION_SECONDS = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 
-_send, _take, _submit = WatchingExecution.send, batch_permits.take, slots.Slots.submit
-_may_follow = batches._may_follow
+_send, _take, _submit = ParentExecution.send, batch_permits.take_permit, slots.Slots.submit
+_may_follow = batches._can_join_batch
 
 
 def _noted_send(self, runner, followers):
@@ -49,8 +49,8 @@ def _may_follow_whatever_its_lease(first, runner, other):
     return _may_follow(SimpleNamespace(switch=SimpleNamespace(lease_ends=0.0)), runner, other)
 
 
-WatchingExecution.send, slots.Slots.submit = _noted_send, _noted_submit
-batches._may_follow = _may_follow_whatever_its_lease
+ParentExecution.send, slots.Slots.submit = _noted_send, _noted_submit
+batches._can_join_batch = _may_follow_whatever_its_lease
 
 
 @job(process=True, takes_context=True)
@@ -76,7 +76,7 @@ def does(context, name, what=""):  # noqa: C901 - a flat table
         case "die":
             os._exit(3)
         case "die with the next permit":
-            batch_permits.take = _take_and_die
+            batch_permits.take_permit = _take_and_die
         case "nothing":
             return None
     return name

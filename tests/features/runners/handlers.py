@@ -38,14 +38,14 @@ FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
 settings.BACKWAVE |= {"MAX_OUTPUT": 2**21, "MAX_PAYLOAD": 2**21}
 held_attempts.TIMEOUT_GRACE = 60.0  # a slow machine must not give a handler up before its kill
-parent_execution.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
-parent_watchdog.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
-pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
-pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
-fork_server.FORK_WITHIN = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
-runner.UNWIND_WITHIN = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
-heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
-heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
+parent_execution.KILL_AFTER_SECONDS = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
+parent_watchdog.KILL_MARGIN_SECONDS = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
+pool.RUNNER_IDLE_SECONDS = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
+pool.START_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
+fork_server.FORK_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
+runner.UNWIND_TIMEOUT_SECONDS = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
+heartbeat.ANNOUNCE_INTERVAL_SECONDS = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
+heartbeat.LATE_HANDLER_SECONDS = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 

@@ -202,7 +202,7 @@ def test_each_permit_is_either_taken_or_taken_back():
             taken = []
             given.give(50)
             runner = threading.Thread(
-                target=taken.extend, args=[iter(lambda: batch_permits.take(given.descriptor), False)]
+                target=taken.extend, args=[iter(lambda: batch_permits.take_permit(given.descriptor), False)]
             )
             runner.start()
             back = given.take_back()

@@ -17,7 +17,7 @@ from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.features.runners import batches, messages, runner, shared_memory
-from django_backwave.features.runners.parent_execution import WatchingExecution
+from django_backwave.features.runners.parent_execution import ParentExecution
 from django_backwave.testing import run_jobs
 from django_backwave.worker import clock
 from tests.factories import claimed
@@ -33,7 +33,7 @@ def own_pid():
 @pytest.fixture
 def page():
     with tempfile.TemporaryFile() as file:
-        file.truncate(shared_memory.SIZE)
+        file.truncate(shared_memory.PAGE_BYTES)
         page = shared_memory.SharedPage(file.fileno())
     yield page
     page.close()
@@ -66,23 +66,23 @@ def test_a_progress_counts_only_for_its_attempt(page):
 
 def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
     theirs, ours = StopSwitch(lease_ends=0.0, clock=clock.monotonic), shared_memory.MirroredSwitch(page)
-    page.write_stop(theirs)
+    page.write_stop_switch(theirs)
     assert ours.reason is StopReason.LEASE_LOST
 
     theirs.extend(clock.monotonic() + 3600)
     theirs.request_stop(StopReason.TIMEOUT)
-    page.write_stop(theirs)
+    page.write_stop_switch(theirs)
     assert ours.reason is StopReason.TIMEOUT
 
     ours.detach()
     theirs.request_stop(StopReason.CANCEL)
-    page.write_stop(theirs)
+    page.write_stop_switch(theirs)
     assert not ours.cancel_requested
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
-    launch = runner.Launch(["sleep", "600"], dict(os.environ), None)
+    launch = runner.LaunchConfig(["sleep", "600"], dict(os.environ), None)
     before = len(list(Path("/proc/self/fd").iterdir()))
 
     killed = []
@@ -97,17 +97,17 @@ def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
 
 
 def test_a_fork_of_a_launcher_script_is_no_runner(monkeypatch):
-    monkeypatch.setenv(runner.VARIABLE, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6 7")
+    monkeypatch.setenv(runner.RUNNER_ENV_VAR, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6 7")
 
     with pytest.raises(SystemExit, match="not its worker's own child"):
-        runner.Inheritance.take()
+        runner.InheritedResources.pop_from_environment()
 
 
 def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):
-    monkeypatch.setenv(runner.VARIABLE, "0.0.1 whatever it says")
+    monkeypatch.setenv(runner.RUNNER_ENV_VAR, "0.0.1 whatever it says")
 
     with pytest.raises(SystemExit, match=r"The worker runs django_backwave 0\.0\.1"):
-        runner.Inheritance.take()
+        runner.InheritedResources.pop_from_environment()
 
 
 @pytest.mark.django_db
@@ -121,6 +121,6 @@ def test_run_jobs_runs_the_handler_in_the_tests_process():
 def test_no_job_joins_a_batch_whose_first_lease_outlasts_its_own(lease_ends, may_follow):
     def attempt(lease_ends):
         switch = StopSwitch(lease_ends=lease_ends, clock=lambda: 0.0)
-        return Mock(WatchingExecution, switch=switch, can_batch=True, forks=True, job=Mock(payload="{}"))
+        return Mock(ParentExecution, switch=switch, can_batch=True, may_use_fork=True, job=Mock(payload="{}"))
 
-    assert batches._may_follow(attempt(60.0), Mock(), attempt(lease_ends)) is may_follow
+    assert batches._can_join_batch(attempt(60.0), Mock(), attempt(lease_ends)) is may_follow

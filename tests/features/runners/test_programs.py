@@ -23,14 +23,14 @@ def pause() -> None:
 
 
 def test_a_slow_look_finds_the_programs_of_this_attempt_and_none_of_an_earlier_one(monkeypatch):
-    session = programs._session
-    monkeypatch.setattr(programs, "_session", lambda leader: pause() or session(leader))
+    session = programs._session_pids
+    monkeypatch.setattr(programs, "_session_pids", lambda leader: pause() or session(leader))
     sent_at = clock.monotonic()
     command = ["sh", "-c", "sleep 600 & wait"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as runner:
         try:
             wait_until(lambda: len(session(runner.pid)) == 2)
-            its_programs = programs.Programs(runner.pid, tether=runner.stdin.fileno())
+            its_programs = programs.RunnerSubprocesses(runner.pid, tether=runner.stdin.fileno())
             assert its_programs.any_started(since=sent_at)
 
             pause()

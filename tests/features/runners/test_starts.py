@@ -10,15 +10,15 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
+from django_backwave.core.outcome import RETURNED_NONE, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.features.runners import batches, messages, pool
-from django_backwave.features.runners.parent_execution import WatchingExecution
-from django_backwave.features.runners.pool import Lifetime, RunnerPool
-from django_backwave.features.runners.runner import Launch
+from django_backwave.features.runners.parent_execution import ParentExecution
+from django_backwave.features.runners.pool import RunnerLifetime, RunnerPool
+from django_backwave.features.runners.runner import LaunchConfig
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
-from django_backwave.worker.running.state import Handler, Host
+from django_backwave.worker.running.state import ResolvedHandler, WorkerHost
 from tests.core.bench import claimed
 from tests.processes import wait_until
 
@@ -67,12 +67,12 @@ class StandIn:
         self.is_gone = self._machine.kills_at_job
         if not self.is_gone:
             self.started_at = max(self._machine.now, math.nextafter(self.started_at, math.inf))
-            self._messages.append(messages.Ended(self.started_at, self.started_at))
+            self._messages.append(messages.AttemptEnded(self.started_at, self.started_at))
 
-    def make_room(self):
+    def disconnect_if_needed(self):
         pass
 
-    def how_it_ended(self, **_):
+    def describe_end(self, **_):
         return "died of signal SIGKILL, perhaps because the system ran out of memory"
 
     def kill(self):
@@ -98,15 +98,15 @@ def machine(monkeypatch):
 
 
 def new_pool(**lifetime):
-    return RunnerPool(Launch([], {}, None), Lifetime(**lifetime))
+    return RunnerPool(LaunchConfig([], {}, None), RunnerLifetime(**lifetime))
 
 
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     job = claimed(name=apart.job_name, **changes)
-    arguments = job, Handler(apart), Host("worker", "default"), switch, clock.monotonic()
-    alone = partial(batches.run, Mock(reserve=Mock(return_value=[])))
-    return WatchingExecution(runners, alone, lambda _: paused, *arguments)
+    arguments = job, ResolvedHandler(apart), WorkerHost("worker", "default"), switch, clock.monotonic()
+    alone = partial(batches.run_batch, Mock(reserve=Mock(return_value=[])))
+    return ParentExecution(runners, alone, lambda _: paused, *arguments)
 
 
 def run(runners, **changes):
@@ -129,7 +129,7 @@ def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(m
     runners = new_pool(**lifetime)
 
     assert run(runners, **why).withdrawn
-    assert run(runners, expires_in=0.001, spacing=0.001).outcome == NOTHING
+    assert run(runners, expires_in=0.001, spacing=0.001).outcome == RETURNED_NONE
     assert len(machine.started) == 1
 
 
@@ -138,7 +138,7 @@ def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
     runners, went_back = new_pool(), []
     for attempt in range(10, 17):  # it has been snoozed before
         went_back.append(run(runners, spacing=1.0, attempt=attempt).withdrawn)
-        runners.tidy(all_idle=True)
+        runners.maintain(all_idle=True)
 
     assert went_back == [True, True, True, True, True, False, True]
     assert caplog.text.count("action=out_of_pace") == 1
@@ -147,7 +147,7 @@ def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
 @pytest.mark.parametrize("changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}], ids=str)
 @pytest.mark.usefixtures("machine")
 def test_any_other_job_runs_after_the_start(changes):
-    assert run(new_pool(), **changes).outcome == NOTHING
+    assert run(new_pool(), **changes).outcome == RETURNED_NONE
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
     runners, seen = new_pool(), []
     run(runners)
     [runner], execution, began = machine.started, new_execution(runners), machine.now
-    runner._hangs, runner.send, runner.ask_for_stack = True, print, lambda: None
+    runner._hangs, runner.send, runner.request_stack_dump = True, print, lambda: None
 
     def a_second_passes():
         seen.append(execution.new_cause)
@@ -184,7 +184,7 @@ def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
 
 def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
     execution = new_execution(new_pool())
-    machine.start, machine.during_start = "hangs", execution.worker_stops
+    machine.start, machine.during_start = "hangs", execution.notify_shutdown
 
     report = execution.run()
 
@@ -204,15 +204,15 @@ def test_a_failed_start_quarantines_no_job(machine):
 def test_after_a_failed_start_one_trial_runs_and_holds_no_slot(machine):
     runners, machine.start = new_pool(), "fails"
     run(runners)
-    runners.tidy()
-    assert (runners.has_none, len(machine.started)) == (True, 1)
+    runners.maintain()
+    assert (runners.is_unavailable, len(machine.started)) == (True, 1)
 
     machine.start = "hangs"
     machine.now += 1.0
     try:
-        runners.tidy()
+        runners.maintain()
         wait_until(lambda: len(machine.started) == 2)
-        runners.tidy()
+        runners.maintain()
         assert run(runners).withdrawn
     finally:
         runners.close()
@@ -226,10 +226,10 @@ def test_the_runner_of_a_trial_gets_the_next_job(machine):
 
     machine.start = "works"
     machine.now += 1.0
-    runners.tidy()
+    runners.maintain()
     wait_until(lambda: runners._idle)
 
-    assert (runners.has_none, run(runners).outcome, len(machine.started)) == (False, NOTHING, 2)
+    assert (runners.is_unavailable, run(runners).outcome, len(machine.started)) == (False, RETURNED_NONE, 2)
 
 
 def test_a_runner_that_works_goes_on_while_starts_fail(machine):
@@ -240,4 +240,4 @@ def test_a_runner_that_works_goes_on_while_starts_fail(machine):
 
     runners.give_back(busy)
 
-    assert (runners.has_none, run(runners).outcome) == (False, NOTHING)
+    assert (runners.is_unavailable, run(runners).outcome) == (False, RETURNED_NONE)

@@ -37,5 +37,5 @@ for number in range(6):
     schedule(task, SECOND, name=f"s{number}", kwargs={"who": number}, occurrence="at", overlap=True)
 
 if "BACKWAVE_TEST_HANG" in os.environ:
-    builds_in_progress.HANGS_AFTER = 1.0
+    builds_in_progress.BUILD_TIMEOUT_SECONDS = 1.0
     schedule(tick.using(key=hanging), SECOND, name="hanging")

@@ -15,7 +15,7 @@ SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
 def declare(task, when, **options):
     """Declare a schedule as a fresh import would."""
     origin = declarations.Origin(__name__, object(), at_startup=True)
-    with mock.patch.object(declarations, "_origin", return_value=origin):
+    with mock.patch.object(declarations, "_find_origin", return_value=origin):
         return schedule(task, when, **options)
 
 
@@ -27,16 +27,16 @@ def ticking(when="@hourly", task=tick, name="tick", **options):
 
 def look(timetable):
     """Look until nothing more is due, and return the looks."""
-    looks = [timetable.look()]
-    while looks[-1].rest == 0:
+    looks = [timetable.poll()]
+    while looks[-1].next_due_in == 0:
         assert len(looks) < 2000, "it never rests"
-        looks.append(timetable.look())
+        looks.append(timetable.poll())
     return looks
 
 
 def keeper(**options):
     """Start a worker with the schedules that are declared now."""
-    timetable = Timetable(declarations.declared(), **{"using": "default"} | options)
+    timetable = Timetable(declarations.declared_schedules(), **{"using": "default"} | options)
     look(timetable)
     return timetable
 
@@ -45,7 +45,7 @@ def live(clock, span, *timetables):
     """Let time pass while these workers look whenever they want to."""
     end = clock.utc_now("default") + span
     while True:
-        rest = min(look(each)[-1].rest or 60 for each in timetables)
+        rest = min(look(each)[-1].next_due_in or 60 for each in timetables)
         left = end - clock.utc_now("default")
         if not left:
             return

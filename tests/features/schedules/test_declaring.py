@@ -9,7 +9,7 @@ from django.test import override_settings
 from django_backwave import schedule, schedules
 from django_backwave.checks import check_handlers
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.declared import declared
+from django_backwave.features.schedules.declared import declared_schedules
 from tests.factories import NOW
 from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import declare
@@ -34,7 +34,7 @@ def test_a_module_declares_and_may_be_reloaded(module):
     loaded = module("nightly", "made = schedule(tick, '0 3 * * *', tz='Europe/Berlin')")
     importlib.reload(loaded)
 
-    assert declared() == {"code:tick": loaded.made}
+    assert declared_schedules() == {"code:tick": loaded.made}
     assert [each.isoformat() for each in loaded.made.upcoming(1)] == ["2026-03-02T03:00:00+01:00"]
 
 
@@ -109,7 +109,7 @@ def test_a_wrong_declaration_is_refused(task, options, said):
     with pytest.raises(InvalidSchedule, match=said):
         declare(task, "@daily", **options)
 
-    assert declared() == {}
+    assert declared_schedules() == {}
 
 
 @pytest.mark.parametrize(

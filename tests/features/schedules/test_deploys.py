@@ -9,7 +9,7 @@ from django_backwave import JobState, schedules
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.features.schedules.due_schedules import Timetable
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.testing import run_jobs
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, HOUR, look, made, ticking
@@ -31,7 +31,7 @@ class Host:
     """A worker that announces itself, with the schedules that are declared now."""
 
     def __init__(self, name, *, tells=True):
-        self.name, self.tells, self.declared, self.told = name, tells, declarations.declared(), []
+        self.name, self.tells, self.declared, self.told = name, tells, declarations.declared_schedules(), []
         self.timetable = Timetable(self.declared, using="default")
         self.announce()
         self.look()
@@ -42,8 +42,8 @@ class Host:
 
     def look(self):
         looks = look(self.timetable)
-        self.told += [rule for each in looks for rule in each.outvoted.values()]
-        return looks[-1].rest
+        self.told += [rule for each in looks for rule in each.lost_disputes.values()]
+        return looks[-1].next_due_in
 
     def stop(self):
         Worker.objects.filter(pk=self.name).delete()
@@ -83,7 +83,7 @@ def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over
     assert "disagree" not in run("status")[1]
     live(clock, MINUTE, *hosts, step=MINUTE)
     text = "All follow 20 3 * * * UTC, but some declare 0 3 * * * UTC on host, 40 3 * * * UTC on host."
-    [doctor] = (each for each in examine(known=[], using="default") if each.check == "schedules")
+    [doctor] = (each for each in run_all_checks(known=[], using="default") if each.check == "schedules")
 
     assert [
         text in each for each in (run("status")[1], doctor.text, schedules.why("tick").reasons[0].text)

@@ -11,7 +11,7 @@ import pytest
 from django_backwave import schedules
 from django_backwave.client import hooks
 from django_backwave.features.schedules import builds_in_progress
-from django_backwave.features.schedules.builds_in_progress import Builds, KeyOrHookHangs, StillBuilding
+from django_backwave.features.schedules.builds_in_progress import BuildTracker, KeyOrHookHangs, StillBuilding
 from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
@@ -35,17 +35,17 @@ def slow_key(at, who):
 def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
     ticking(task=tick.using(key=slow_key), name="slow")
     ticking()
-    first, seen = keeper(random=lambda: 0.0, builds=Builds(lambda: clock.now.timestamp())), []
+    first, seen = keeper(random=lambda: 0.0, builds=BuildTracker(lambda: clock.now.timestamp())), []
 
     def others_go_on():
-        second = first.successor()
+        second = first.copy_for_new_thread()
         for seconds in (29, 2):
             live(clock, seconds * SECOND, second)
             seen.append((made(), Schedule.objects.get(pk="code:slow").error))
 
     meanwhile.append(others_go_on)
     clock.advance(HOUR)
-    first.look()
+    first.poll()
 
     assert seen == [(["01 13:00"], None), (["01 13:00"], "KeyOrHookHangs")]
     assert (made("slow"), made()) == (["01 13:00"], ["01 13:00"])
@@ -54,30 +54,30 @@ def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clo
 
 def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
     now = [0.0]
-    under_way = Builds(lambda: now[0])
+    under_way = BuildTracker(lambda: now[0])
     with ExitStack() as stack:
-        for number in range(builds_in_progress.MOST_OF_A_NAME):
-            stack.enter_context(under_way.of(f"s{number}", "digest"))
+        for number in range(builds_in_progress.MAX_BUILDS_PER_NAME):
+            stack.enter_context(under_way.track(f"s{number}", "digest"))
         with pytest.raises(StillBuilding):
-            stack.enter_context(under_way.of("next", "digest"))
-        now[0] = builds_in_progress.HANGS_AFTER
+            stack.enter_context(under_way.track("next", "digest"))
+        now[0] = builds_in_progress.BUILD_TIMEOUT_SECONDS
         with pytest.raises(KeyOrHookHangs, match=r"(?s)digest has not returned for 30 s.*test_hanging\.py"):
-            stack.enter_context(under_way.of("next", "digest"))
-        with under_way.of("other", "report"):
-            assert under_way.seconds_of(threading.current_thread()) == 30
+            stack.enter_context(under_way.track("next", "digest"))
+        with under_way.track("other", "report"):
+            assert under_way.seconds_in_build(threading.current_thread()) == 30
 
 
 def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
-    under_way, admitted = Builds(), Counter()
+    under_way, admitted = BuildTracker(), Counter()
     with ExitStack() as stack:
         for name, number in product(range(100), range(9)):
             with suppress(StillBuilding):
-                stack.enter_context(under_way.of(f"{name}:{number}", str(name)))
+                stack.enter_context(under_way.track(f"{name}:{number}", str(name)))
                 admitted[name] += 1
 
     assert (admitted.total(), admitted[0], admitted[20]) == (
-        builds_in_progress.MOST,
-        builds_in_progress.MOST_OF_A_NAME,
+        builds_in_progress.MAX_BUILDS,
+        builds_in_progress.MAX_BUILDS_PER_NAME,
         1,
     )
 
@@ -90,14 +90,14 @@ def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatc
     for number in range(30):
         schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
     ticking(2 * SECOND, occurrence="at:%M:%S")
-    worker = keeper(builds=Builds(lambda: clock.now.timestamp()))
+    worker = keeper(builds=BuildTracker(lambda: clock.now.timestamp()))
     clock.advance(HOUR)
     monkeypatch.setattr(hooks, "headers_for", slowly)
     looks = look(worker)
 
     assert Job.objects.filter(name="daily").count() == 30
-    assert max(sum(each.job.name == "daily" for each in one.dealt) for one in looks) == 1
-    assert max(sum(each.job.name == "tick" for each in one.dealt) for one in looks) == 1
+    assert max(sum(each.job.name == "daily" for each in one.occurrences) for one in looks) == 1
+    assert max(sum(each.job.name == "tick" for each in one.occurrences) for one in looks) == 1
 
 
 def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(clock, monkeypatch):
@@ -109,11 +109,11 @@ def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(
 
     ticking(SECOND, occurrence="at:%M:%S")
     ticking(3 * SECOND, task=daily, name="rarer", kwargs={}, occurrence="day:%M:%S")
-    worker = keeper(builds=Builds(lambda: clock.now.timestamp()))
+    worker = keeper(builds=BuildTracker(lambda: clock.now.timestamp()))
     monkeypatch.setattr(hooks, "headers_for", slowly)
     for _ in range(10):
         clock.advance(3 * SECOND)
-        assert not worker.look().failures
+        assert not worker.poll().failures
 
     assert Job.objects.filter(name="daily").count() == 10
 

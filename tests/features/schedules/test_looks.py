@@ -11,7 +11,7 @@ from django.db import DataError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import Backoff, schedules
-from django_backwave.features.schedules.crontab import Cron
+from django_backwave.features.schedules.crontab import CronRule
 from django_backwave.models import Job, Schedule
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import enqueue
@@ -180,8 +180,8 @@ def test_a_failing_schedule_backs_off_and_stops_no_other(clock):
     for _ in range(9):
         failed, rested = look(worker)
         assert list(failed.failures) == ["code:unkeyable"]
-        waits.append(rested.rest)
-        clock.advance(rested.rest * SECOND)
+        waits.append(rested.next_due_in)
+        clock.advance(rested.next_due_in * SECOND)
 
     assert waits == [5, 5, 10, 20, 40, 80, 160, 300, 300]
     assert made() == ["01 13:00"]
@@ -192,7 +192,7 @@ def test_a_failing_schedule_backs_off_and_stops_no_other(clock):
 
 
 def test_a_job_that_the_database_refuses_stops_no_other(clock):
-    def write(jobs, *args, real=enqueue.write, **options):
+    def write(jobs, *args, real=enqueue.write_jobs, **options):
         if any("refused" in job.payload for job in jobs):
             raise DataError
         real(jobs, *args, **options)
@@ -200,7 +200,7 @@ def test_a_job_that_the_database_refuses_stops_no_other(clock):
     ticking()
     ticking(name="refused")
     worker = keeper()
-    with mock.patch.object(enqueue, "write", write):
+    with mock.patch.object(enqueue, "write_jobs", write):
         live(clock, HOUR, worker)
 
     assert made() == ["01 13:00"]
@@ -220,7 +220,7 @@ def test_a_key_that_a_view_holds_delays_only_its_schedule(clock, committed):
     clock.advance(HOUR)
 
     with second_connection() as view, transaction.atomic(using=view):
-        keys.enqueue(list(held.jobs_for([NOW], NOW).values()), using=view)
+        keys.enqueue(list(held.build_jobs([NOW], NOW).values()), using=view)
         assert not any(each.failures for each in look(worker))
         assert made() == ["01 13:00"]
         transaction.set_rollback(True, using=view)
@@ -238,8 +238,8 @@ def test_an_idle_look_is_one_statement_and_asks_no_rule(django_assert_num_querie
         worker = keeper()
         if paused:
             schedules.pause("tick")
-        with django_assert_num_queries(1), mock.patch.object(Cron, "after", side_effect=AssertionError):
-            assert worker.look().rest > 0
+        with django_assert_num_queries(1), mock.patch.object(CronRule, "after", side_effect=AssertionError):
+            assert worker.poll().next_due_in > 0
 
 
 def test_500_at_midnight_go_in_slices(clock):
@@ -278,7 +278,7 @@ def test_a_year_in_three_zones_with_kills_and_a_clock_set_back(clock):
             ):
                 look(workers[one])
             workers[one], kills = keeper(), kills + 1
-        clock.advance(look(workers[one])[-1].rest * SECOND)
+        clock.advance(look(workers[one])[-1].next_due_in * SECOND)
         if clock.now > back_at:
             clock._at, back_at = clock.now - 20 * HOUR, end + 9 * DAY
 

@@ -11,7 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab import doubts, rule_of, stored_rule, typed_rule
+from django_backwave.features.schedules.crontab import (
+    parse_form_rule,
+    parse_rule,
+    parse_stored_rule,
+    rule_warnings,
+)
 from tests.factories import NOW
 
 MINUTE = timedelta(minutes=1)
@@ -29,7 +34,7 @@ MINUTE = timedelta(minutes=1)
     ],
 )
 def test_nights_when_clocks_change(when, start, expected):
-    times = rule_of(when, "Europe/Berlin").upcoming(datetime.fromisoformat(start), 3)
+    times = parse_rule(when, "Europe/Berlin").upcoming(datetime.fromisoformat(start), 3)
 
     assert " ".join(f"{each:%H:%M%z}" for each in times) == expected
 
@@ -60,7 +65,7 @@ def test_a_rule_agrees_with_a_walk_over_every_minute(tz, day):
         times = sorted(
             {each.astimezone(UTC) for each in walls if each.minute in minutes and each.hour in hours}
         )
-        rule = rule_of(f"{','.join(map(str, minutes))} {','.join(map(str, hours))} * * *", tz)
+        rule = parse_rule(f"{','.join(map(str, minutes))} {','.join(map(str, hours))} * * *", tz)
         near = [each for each in times if abs(each - middle.replace(tzinfo=UTC)) < timedelta(hours=24)]
         for at in near + [each + draw.uniform(-90, 90) * MINUTE for each in near]:
             assert rule.after(at) == times[bisect_right(times, at)], (rule.text, at)
@@ -79,7 +84,7 @@ def test_a_rule_agrees_with_a_walk_over_every_minute(tz, day):
     ],
 )
 def test_times_as_people_type_them(when, tz, text):
-    assert rule_of(when, tz).text == text
+    assert parse_rule(when, tz).text == text
 
 
 @pytest.mark.parametrize(
@@ -128,7 +133,7 @@ def test_times_as_people_type_them(when, tz, text):
 )
 def test_a_refusal_says_what_is_wrong(when, tz, said):
     with pytest.raises(InvalidSchedule) as refused:
-        rule_of(when, tz, name="report")
+        parse_rule(when, tz, name="report")
 
     assert said in str(refused.value)
 
@@ -147,7 +152,7 @@ def test_a_refusal_says_what_is_wrong(when, tz, said):
     ],
 )
 def test_a_range_wraps_and_its_step_goes_on_as_in_celery(when, plain):
-    assert rule_of(when).when == plain
+    assert parse_rule(when).when == plain
 
 
 @pytest.mark.parametrize(
@@ -159,7 +164,7 @@ def test_a_range_wraps_and_its_step_goes_on_as_in_celery(when, plain):
     ],
 )
 def test_the_values_of_h_never_change(when, plain):
-    assert rule_of(when, name="shop.jobs.send_usage").when == plain
+    assert parse_rule(when, name="shop.jobs.send_usage").when == plain
 
 
 @pytest.mark.parametrize(
@@ -180,7 +185,7 @@ def test_the_values_of_h_never_change(when, plain):
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected):
-    lines = {rule_of(when, name=f"digest-{n}").when for n in range(8 * len(expected))}
+    lines = {parse_rule(when, name=f"digest-{n}").when for n in range(8 * len(expected))}
 
     assert {frozenset(getattr(CronSim(line, NOW), field)) for line in lines} == set(map(frozenset, expected))
 
@@ -194,8 +199,8 @@ def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected
     ],
 )
 def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
-    rule = stored_rule(f"{when} {tz}")
-    [doubt] = doubts(rule)
+    rule = parse_stored_rule(f"{when} {tz}")
+    [doubt] = rule_warnings(rule)
 
     assert (rule.when, rule.zone.key) == (when, tz)
     assert said in doubt.text
@@ -203,7 +208,7 @@ def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
 
 @pytest.mark.parametrize("tz", ["UTC", "Etc/GMT+8", "EST"])
 def test_a_step_of_a_whole_field_and_a_zone_are_not_doubted(tz):
-    assert doubts(rule_of("*/60 */24 */31 */12 */7", tz)) == []
+    assert rule_warnings(parse_rule("*/60 */24 */31 */12 */7", tz)) == []
 
 
 @pytest.mark.parametrize(
@@ -223,15 +228,15 @@ def test_a_step_of_a_whole_field_and_a_zone_are_not_doubted(tz):
     ],
 )
 def test_only_a_skipped_time_is_named_by_the_old_offset(when, tz, instant, named):
-    assert rule_of(when, tz).as_named(datetime.fromisoformat(instant)).isoformat() == named
+    assert parse_rule(when, tz).to_local_time(datetime.fromisoformat(instant)).isoformat() == named
 
 
 @pytest.mark.parametrize("seconds", [1, 1.5, 60, 5400, 3600, 86_400, 90 * 86_400])
 def test_a_form_takes_an_interval_in_both_ways_that_it_is_shown(seconds):
-    rule = rule_of(timedelta(seconds=seconds))
+    rule = parse_rule(timedelta(seconds=seconds))
 
     for shown in (rule.when, rule.explain()):
-        assert typed_rule(shown, "Asia/Tokyo", name="report").text == rule.text
+        assert parse_form_rule(shown, "Asia/Tokyo", name="report").text == rule.text
 
 
 FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6", "5-2", "6-1/2", "H", "H/3", "H(5-2)"]) | st.lists(
@@ -248,10 +253,10 @@ FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6", "5-2", "6-1/2", "H", "H/
 )
 def test_any_time_is_refused_or_survives_being_stored(when, at):
     try:
-        rule = rule_of(when, name="report")
+        rule = parse_rule(when, name="report")
     except InvalidSchedule:
         return
-    first = stored_rule(rule.text).after(at)
+    first = parse_stored_rule(rule.text).after(at)
 
     assert rule.before(first) <= at < first == rule.after(at) == rule.before(rule.after(first))
     assert rule.explain()

@@ -26,7 +26,7 @@ def put(when="@hourly", task=tick, **options):
 
 def test_a_running_worker_follows_put_and_remove(clock):
     worker = keeper()
-    assert worker.look().rest is None
+    assert worker.poll().next_due_in is None
 
     assert put(task="tick")
     live(clock, 2 * HOUR, worker)

@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta
 import pytest
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab import rule_of
+from django_backwave.features.schedules.crontab import parse_rule
 
 pytestmark = pytest.mark.rest
 
@@ -34,7 +34,7 @@ NTH = ["first", "second", "third", "fourth", "fifth"]
     ],
 )
 def test_sentences(when, said):
-    assert rule_of(when).explain() == said
+    assert parse_rule(when).explain() == said
 
 
 def values(listed, number=int):
@@ -106,7 +106,7 @@ def test_a_sentence_claims_exactly_the_times_that_come(seed):
     ]
     while read < 60:
         try:
-            rule = rule_of(" ".join(drawn_field(draw, *field) for field in fields), "UTC", name="report")
+            rule = parse_rule(" ".join(drawn_field(draw, *field) for field in fields), "UTC", name="report")
         except InvalidSchedule:
             continue
         read, said = read + 1, rule.explain()

@@ -153,12 +153,12 @@ def test_an_expiry_from_before_the_steps_does_not_cancel_a_job_in_its_wait(scene
 )
 def test_the_manifest_follows_the_words(before, after, told):
     old, new = (
-        manifest.loads(manifest.dumps({"flow": replace(manifest._entry(flow), steps=each)}))
+        manifest.loads(manifest.dumps({"flow": replace(manifest._build_entry(flow), steps=each)}))
         for each in (before, after)
     )
 
-    assert [told in line for line in manifest.breaches(old, new)] == ([True] if told else [])
-    assert manifest._entry(flow).steps == tuple(sorted(WORDS))
+    assert [told in line for line in manifest.find_breaking_changes(old, new)] == ([True] if told else [])
+    assert manifest._build_entry(flow).steps == tuple(sorted(WORDS))
 
 
 def test_a_job_that_passes_by_its_recorded_failure_is_logged(plain, caplog):

@@ -220,7 +220,7 @@ def test_events_without_a_job_are_found_and_deleted(plain):
         cursor.execute("DELETE FROM django_backwave_attempt")
         cursor.execute("DELETE FROM django_backwave_job")
 
-    events.Sweeper().sweep(using="default")
+    events.EventSweeper().sweep(using="default")
     assert Event.objects.get().name == "ship"
     assert "warning: orphaned-events: 1 event without a job." in run("doctor")[1]
     call_command("backwave_prune")

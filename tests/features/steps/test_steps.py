@@ -180,7 +180,7 @@ def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain, _):
 
 
 def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
-    begin = marks.begin
+    begin = marks.begin_effect
 
     def away_at_first(*args, **kwargs):
         scene.calls["begin"] += 1
@@ -192,7 +192,7 @@ def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
         with context.once("ship") as once:
             return once.first
 
-    monkeypatch.setattr(marks, "begin", away_at_first)
+    monkeypatch.setattr(marks, "begin_effect", away_at_first)
     scene.deploy(retry_on=(OSError,))
     runs = scene.start(lambda context: context.step("ship", ship, context), until=HOUR)
 
@@ -601,7 +601,7 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
         raise error
 
     plain.deploy(max_attempts=1)
-    monkeypatch.setattr("django_backwave.store.settle.atomic.committing", cut_off)
+    monkeypatch.setattr("django_backwave.store.settle.atomic.atomic_write", cut_off)
     plain.start(code, limit=1)
 
     assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
@@ -610,12 +610,12 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
 @pytest.mark.parametrize(
     ("bound", "value", "done"),
     [
-        ("django_backwave.features.steps.step_runner.MOST_STEPS", 5, 5),
-        ("django_backwave.features.steps.step_runner.MOST_BYTES", 25, 3),
+        ("django_backwave.features.steps.step_runner.MAX_STEPS", 5, 5),
+        ("django_backwave.features.steps.step_runner.MAX_RESULT_BYTES", 25, 3),
     ],
 )
 def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):
-    assert (bounds.MOST_STEPS, bounds.MOST_BYTES) == (1000, 4 * 2**20)
+    assert (bounds.MAX_STEPS, bounds.MAX_RESULT_BYTES) == (1000, 4 * 2**20)
     monkeypatch.setattr(bound, value)
 
     scene.start(lambda context: [context.step(f"mail:{n}", scene.does("mail", "x" * 8)) for n in range(9)])

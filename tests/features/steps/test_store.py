@@ -9,7 +9,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store.settle.atomic import LeaseGone, stepping
+from django_backwave.store.settle.atomic import LeaseGone, atomic_step_transaction
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
 from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 
@@ -56,7 +56,10 @@ def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
     def write(now):
         return steps.put(DONE, job.key, worker=STRANGER, using="default", now=now)
 
-    with pytest.raises(LeaseGone), stepping(job, write, worker=WORKER, using="default", waits=lambda: None):
+    with (
+        pytest.raises(LeaseGone),
+        atomic_step_transaction(job, write, worker=WORKER, using="default", waits=lambda: None),
+    ):
         ran.append(book())
 
     assert (ran, booked(), marks(job)) == (["booked"], [], [])
@@ -67,10 +70,10 @@ def test_a_reset_of_the_failures_takes_the_live_lease():
     Job.objects.update(failures=2)
 
     for key, given in stale(job):
-        steps.start_afresh(key, 10, **given)
+        steps.reset_attempts(key, 10, **given)
     assert row(job).failures == 2
 
-    steps.start_afresh(job.key, 10, **HOLDER)
+    steps.reset_attempts(job.key, 10, **HOLDER)
     assert row(job).failures == 0
 
 
@@ -85,7 +88,7 @@ def test_a_mark_and_the_reset_of_the_failures_commit_together(plain, monkeypatch
         raise OperationalError("connection lost")
 
     plain.start(lambda context: context.step("charge", charge))
-    monkeypatch.setattr(steps, "start_afresh", lost)
+    monkeypatch.setattr(steps, "reset_attempts", lost)
     plain.run(until=DAY, limit=1)
 
     assert (plain.calls["charge"], plain.row.failures) == (2, 2)
@@ -126,7 +129,7 @@ def overtaken():
 def test_the_event_of_a_running_job_stays_fresh():
     job = overtaken()
 
-    assert not events.wake([job.job_id], using="default", now=NOW)
+    assert not events.wake_waiting_jobs([job.job_id], using="default", now=NOW)
 
     assert Event.objects.get().fresh
 

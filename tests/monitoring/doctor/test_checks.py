@@ -16,16 +16,16 @@ from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import Cancelled, Failed, Released, Snoozed, TimedOut, Unroutable
 from django_backwave.core.states import TERMINAL, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Key, Operation, Pause, Worker
-from django_backwave.monitoring.doctor import examine
-from django_backwave.monitoring.doctor_checks import Limits, Severity, rows, schema
-from django_backwave.monitoring.reads.locks import write_lock_lasts
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits, Severity, rows, schema
+from django_backwave.monitoring.reads.locks import is_write_lock_held_for
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database import clock
 from django_backwave.store.maintenance.expire import expire, expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import reschedule, run_now
 from django_backwave.store.operate.pause import pause
-from django_backwave.store.running.heartbeat import announce, renew
+from django_backwave.store.running.heartbeat import register_worker, renew
 from tests.factories import (
     ERROR,
     FAILED,
@@ -65,7 +65,7 @@ def _no_schedules(monkeypatch):
 
 def found(*, now=NOW, known=(NAME,), **limits):
     """Return what the doctor finds wrong: check → (severity, text)."""
-    results = examine(known=known, limits=Limits(**limits), using="default", now=now)
+    results = run_all_checks(known=known, limits=CheckLimits(**limits), using="default", now=now)
     return {
         result.check: (result.severity, result.text)
         for result in results
@@ -123,7 +123,7 @@ def test_an_empty_database_is_healthy():
 
 
 def test_every_check_answers_in_a_fixed_order():
-    checks = [result.check for result in examine(known=[], using="default", now=NOW)]
+    checks = [result.check for result in run_all_checks(known=[], using="default", now=NOW)]
 
     assert checks == [
         "open-transactions",
@@ -201,7 +201,7 @@ class _Day:
         self.doors = [self.enqueue, self.claim, self.settle, self.cancel, self.requeue, self.odd]
 
     def step(self) -> None:
-        self.now = clock.after(self.now, self.chance.choice((0.5, 2, 20)))
+        self.now = clock.add_seconds(self.now, self.chance.choice((0.5, 2, 20)))
         self.chance.choices(self.doors, weights=(3, 6, 6, 1, 2, 2))[0]()
 
     def jobs(self, *states) -> list:
@@ -250,7 +250,7 @@ class _Day:
 
     def hand_back(self) -> None:
         known = {job.key for worker, job in self.running if worker == WORKER}
-        release_unknown(known, worker=WORKER, using="default", now=self.now)
+        release_unknown_leases(known, worker=WORKER, using="default", now=self.now)
 
     def renew(self) -> None:
         held = {job.key: None for worker, job in self.running if worker == WORKER}
@@ -285,13 +285,13 @@ def test_a_history_of_which_the_oldest_were_dropped_is_no_finding():
 def test_a_row_that_moves_on_between_two_reads_is_no_finding(monkeypatch):
     """A history is believed only if its row is the same afterwards: no snapshot is held."""
     job = claimed()
-    real = rows._histories
+    real = rows._summarize_attempts
 
     def settled_meanwhile(job_ids, using):
         done(job)
         return real(job_ids, using)
 
-    monkeypatch.setattr(rows, "_histories", settled_meanwhile)
+    monkeypatch.setattr(rows, "_summarize_attempts", settled_meanwhile)
 
     assert found() == {}
 
@@ -496,7 +496,7 @@ def test_names_that_nobody_knows_are_counted():
 
 
 def test_names_of_code_that_cannot_be_imported_are_not_available():
-    results = {result.check: result for result in examine(known=None, using="default", now=NOW)}
+    results = {result.check: result for result in run_all_checks(known=None, using="default", now=NOW)}
 
     assert results["unknown-names"].severity is Severity.UNAVAILABLE
     assert "cannot be imported" in results["unknown-names"].text
@@ -521,7 +521,7 @@ def test_workers_that_say_nothing_any_more():
 
 def serve(queues, *, names=(NAME,), now=NOW):
     """Let a live worker serve these queues."""
-    announce(
+    register_worker(
         name=WORKER, host="host", pid=1, started_at=NOW, queues=queues, names=list(names), concurrency=1,
         version="1", using="default", now=now,
     )  # fmt: skip
@@ -583,7 +583,7 @@ def test_a_constraint_that_was_never_validated():
 
 
 def answers(**limits):
-    results = examine(known=[], limits=Limits(**limits), using="default")
+    results = run_all_checks(known=[], limits=CheckLimits(**limits), using="default")
     return {result.check: result for result in results}
 
 
@@ -597,7 +597,7 @@ def test_what_sqlite_cannot_tell_is_said_by_name(check):
 @committing
 @pytest.mark.only_on("sqlite")
 def test_a_write_lock_is_found_while_its_worker_still_counts_as_alive():
-    announce(
+    register_worker(
         name=WORKER, host="host", pid=1, started_at=NOW, queues=None, names=[], concurrency=1, version="1",
         using="default",
     )  # fmt: skip
@@ -648,7 +648,7 @@ def test_writers_that_take_turns_are_no_lasting_write_lock():
         connections[other].cursor() as cursor,
         connection.execute_wrapper(next_writer),
     ):
-        assert not write_lock_lasts(0.05, using="default")
+        assert not is_write_lock_held_for(0.05, using="default")
 
     assert len(lost) == 1
 
@@ -714,7 +714,7 @@ def test_a_long_history_list():
 @pytest.mark.only_on("postgres", "mysql")
 def test_clocks_that_differ(monkeypatch):
     assert answers()["clock"].severity is Severity.OK
-    monkeypatch.setattr(clock, "_local", lambda: datetime(2020, 1, 1, tzinfo=UTC))
+    monkeypatch.setattr(clock, "_host_now", lambda: datetime(2020, 1, 1, tzinfo=UTC))
 
     assert answers()["clock"].severity is Severity.WARNING
     assert "behind the database's" in answers()["clock"].text
@@ -784,13 +784,13 @@ def test_only_so_many_rows_of_each_state_are_read():
         ready()
         done(claimed())
         claimed()
-    limits = Limits(rows=2)
+    limits = CheckLimits(rows=2)
     with CaptureQueriesContext(connection) as few:
         found(rows=2)
     with CaptureQueriesContext(connection) as many:
         found(rows=1000)
 
     assert len(few) == len(many)
-    assert len(rows.running_rows(limits, using="default")) == 2
-    assert len(rows.ready_rows(limits, using="default")) == 2
-    assert len(rows.finished_rows(JobState.SUCCEEDED, limits, using="default")) == 2
+    assert len(rows.sample_running_rows(limits, using="default")) == 2
+    assert len(rows.sample_ready_rows(limits, using="default")) == 2
+    assert len(rows.sample_finished_rows(JobState.SUCCEEDED, limits, using="default")) == 2

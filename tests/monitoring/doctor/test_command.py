@@ -14,7 +14,7 @@ from django_backwave import operations
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Worker
-from django_backwave.store.running.heartbeat import announce
+from django_backwave.store.running.heartbeat import register_worker
 from tests.factories import ready
 from tests.processes import run_command, wait_until
 from tests.worker.support import (
@@ -65,7 +65,7 @@ def late() -> Job:
 
 
 def serve() -> None:
-    announce(
+    register_worker(
         name="host:1:a", host="host", pid=1, started_at=datetime.now(UTC), queues=None, names=[NAME],
         concurrency=1, version="1", using="default",
     )  # fmt: skip

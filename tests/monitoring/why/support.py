@@ -1,7 +1,7 @@
 """A worker's row, and short ways to ask."""
 
-from django_backwave.monitoring.reads.why import explain
-from django_backwave.store.running.heartbeat import announce
+from django_backwave.monitoring.reads.why import explain_job
+from django_backwave.store.running.heartbeat import register_worker
 from tests.factories import NOW, WORKER
 
 NAME = "shop.send_receipt"
@@ -9,11 +9,13 @@ NAME = "shop.send_receipt"
 
 def serve(worker=WORKER, **changes):
     values = {"queues": None, "names": [NAME], "concurrency": 2, "using": "default", "now": NOW}
-    announce(name=worker, host="host", pid=1, started_at=NOW, version="", **values | changes)
+    register_worker(name=worker, host="host", pid=1, started_at=NOW, version="", **values | changes)
 
 
 def reasons(job, now=NOW):
-    return explain(getattr(job, "job_id", None) or getattr(job, "id", job), using="default", now=now).reasons
+    return explain_job(
+        getattr(job, "job_id", None) or getattr(job, "id", job), using="default", now=now
+    ).reasons
 
 
 def codes(job, now=NOW):

@@ -53,7 +53,7 @@ def test_it_takes_whatever_names_a_job():
 
 def test_the_command_prints_reasons_and_remedies():
     job = ready(run_after=after(60), queue="a\x1b[2J")
-    with clock.virtual(lambda _: NOW):
+    with clock.use_virtual_clock(lambda _: NOW):
         serve(queues=["other"])
         code, out = command(job.pk)
         serve()

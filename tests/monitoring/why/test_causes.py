@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from django_backwave import operations, why
-from django_backwave.base.ids import made_at
+from django_backwave.base.ids import timestamp_of_id
 from django_backwave.base.why_messages import WORDINGS
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
@@ -30,7 +30,7 @@ from django_backwave.monitoring.reads import why as reading
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.enqueue import insert_children
 from django_backwave.store.maintenance import expire
-from django_backwave.store.running.heartbeat import withdraw
+from django_backwave.store.running.heartbeat import unregister_worker
 from tests.admin.conftest import but_for_retries
 from tests.api import handlers
 from tests.factories import (
@@ -58,7 +58,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 @pytest.fixture(autouse=True)
 def _at_now():
-    with clock.virtual(lambda _: NOW):
+    with clock.use_virtual_clock(lambda _: NOW):
         yield
 
 
@@ -242,7 +242,7 @@ def test_an_earlier_cancel_is_not_blamed():
     job = cancelled("ana")
     assert texts(job, after(60)) == ["It was cancelled 1 min ago by ana."]
 
-    with clock.virtual(lambda _: after(60)):
+    with clock.use_virtual_clock(lambda _: after(60)):
         operations.requeue([job.pk])
         operations.cancel([job.pk])
         assert why(job).reasons[0].values["actor"] is None
@@ -309,7 +309,7 @@ def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
     serve()
     job = claimed()
     Job.objects.update(**columns)
-    withdraw(WORKER, using="default")
+    unregister_worker(WORKER, using="default")
 
     [said] = reasons(job, after(9))
 
@@ -351,7 +351,7 @@ def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
     operations.pause(name="held")
     assert texts(job) == ["3 due jobs of its queue come first."]
 
-    monkeypatch.setattr(reading, "MOST_COUNTED", 2)
+    monkeypatch.setattr(reading, "MAX_COUNTED", 2)
     assert reasons(job)[0].values == {"count": 2, "at_least": True}
     operations.change([job.pk], priority=6)
     assert codes(job) == ["any-moment"]
@@ -386,7 +386,10 @@ def test_a_job_without_a_row():
     Job.objects.all().delete()
 
     assert codes(job) == ["no-row", "operated"]
-    assert reasons(job, clock.after(made_at(job.pk), 60))[0].values == {"database": "default", "seconds": 60}
+    assert reasons(job, clock.add_seconds(timestamp_of_id(job.pk), 60))[0].values == {
+        "database": "default",
+        "seconds": 60,
+    }
     for undated in (uuid4(), UUID("ffffffff-ffff-7fff-bfff-ffffffffffff")):
         assert texts(undated) == ["The database default has no job with this id."]
 

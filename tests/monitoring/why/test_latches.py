@@ -7,7 +7,7 @@ import pytest
 from django_backwave import operations, why
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Latch
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.monitoring.why.support import serve
@@ -25,7 +25,9 @@ pytestmark = [
 def seen(result):
     """Return the codes of why(), and the doctor's findings."""
     serve(names=["step"], now=None)
-    checks = [each for each in examine(known=["step"], using="default") if each.check.endswith("-children")]
+    checks = [
+        each for each in run_all_checks(known=["step"], using="default") if each.check.endswith("-children")
+    ]
     return [each.code for each in why(result).reasons] + [
         each.check for each in checks if each.severity is not Severity.OK
     ]

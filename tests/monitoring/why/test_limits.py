@@ -8,7 +8,7 @@ from django.contrib.admin.utils import quote
 from django_backwave import operations, why
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Action, Worker
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.monitoring.why.support import serve
@@ -30,7 +30,11 @@ NAMES = ["push", "export", "text"]
 def seen(result, **worker):
     """Return the codes of why(), and the doctor's findings."""
     serve(names=NAMES, now=None, **worker)
-    found = [each.check for each in examine(known=NAMES, using="default") if each.severity is not Severity.OK]
+    found = [
+        each.check
+        for each in run_all_checks(known=NAMES, using="default")
+        if each.severity is not Severity.OK
+    ]
     return [each.code for each in why(result).reasons] + [
         each for each in found if each.endswith(("lanes", "children"))
     ]

@@ -20,7 +20,7 @@ pytestmark = [
 
 @pytest.fixture
 def other(monkeypatch):
-    monkeypatch.setattr(locks, "BRIEF", 0.0)
+    monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0.0)
     serve()
     with second_connection() as alias:
         yield alias
@@ -60,7 +60,7 @@ def test_only_a_lasting_lock_that_stops_a_claim_counts(other, monkeypatch):
         with transaction.atomic(using=other):
             lock(job, other)
         assert codes(job) == ["locked"]
-        monkeypatch.setattr(locks, "BRIEF", 3600.0)
+        monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 3600.0)
         assert codes(job) == ["any-moment"]
 
 

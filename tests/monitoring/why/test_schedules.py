@@ -27,7 +27,7 @@ def codes(name="tick"):
 
 
 def alive(**changes):
-    serve(**{"schedules": list(declarations.declared()), "names": ["tick"], "now": None} | changes)
+    serve(**{"schedules": list(declarations.declared_schedules()), "names": ["tick"], "now": None} | changes)
 
 
 def run(command, *arguments):
@@ -110,7 +110,7 @@ def test_a_stored_job_that_no_worker_knows():
 
 
 def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
-    monkeypatch.setattr(reading, "MOST_STORED", 1)
+    monkeypatch.setattr(reading, "MAX_LISTED_SCHEDULES", 1)
     for name, when in {"a": "@yearly", "m": "@hourly", "z": "@yearly"}.items():
         schedules.put(name, tick, when)
     clock.advance(DAY)
@@ -126,7 +126,7 @@ def test_why_takes_a_job_or_a_schedule(arguments):
 
 @pytest.mark.parametrize("trouble", ["paused", "blocked", "no worker knows this job"])
 def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trouble):
-    monkeypatch.setattr(reading, "MOST_STORED", 1)
+    monkeypatch.setattr(reading, "MAX_LISTED_SCHEDULES", 1)
     schedules.put(
         "z",
         daily if "knows" in trouble else tick,

@@ -12,10 +12,10 @@ from django.test import Client
 
 from django_backwave import operations, schedules
 from django_backwave import why as why_not
-from django_backwave.monitoring.doctor import examine
-from django_backwave.monitoring.doctor_checks import Limits, server
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits, server
 from django_backwave.monitoring.reads import locks, why
-from django_backwave.store.database.locking import lock_wait
+from django_backwave.store.database.locking import limit_lock_wait
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
 from tests.factories import after, claimed, lapsed, ready, row, second_connection
@@ -30,8 +30,8 @@ pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(why, "TIME_LIMIT", 0.05)
-    monkeypatch.setattr(locks, "BRIEF", 0.05)
+    monkeypatch.setattr(why, "STATEMENT_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0.05)
 
 
 @contextmanager
@@ -145,7 +145,7 @@ def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
     operations.pause(queue="default")
 
     def remedy():
-        results = examine(known=None, limits=Limits(timeout=0.05, pause_age=0), using="default")
+        results = run_all_checks(known=None, limits=CheckLimits(timeout=0.05, pause_age=0), using="default")
         return next(each.remedy for each in results if each.check == "pauses")
 
     assert remedy() == "Resume the queue."
@@ -158,9 +158,9 @@ def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypa
         raise OperationalError("disk I/O error")
 
     operations.pause(queue="default")
-    monkeypatch.setattr(server, "write_lock_lasts", fail)
+    monkeypatch.setattr(server, "is_write_lock_held_for", fail)
 
-    results = examine(known=None, limits=Limits(pause_age=0), using="default")
+    results = run_all_checks(known=None, limits=CheckLimits(pause_age=0), using="default")
 
     assert results[0].text == "could not be made: disk I/O error."
     assert [each.remedy for each in results if each.check == "pauses"] == ["Resume the queue."]
@@ -175,7 +175,7 @@ def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
     job, operator = ready(), staff("operator", *VIEWS, "cancel_job", "operate_job", "view_pause")
     address = url(*(job.pk if each == "ID" else each for each in page))
 
-    with locked(), lock_wait(0.05, "default"):
+    with locked(), limit_lock_wait(0.05, "default"):
         response = operator.post(address, {"kind": "queue", "target": "default"})
 
     assert response.status_code == 503

@@ -17,7 +17,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import engines
 from django_backwave.store.claim.claim import scan
-from django_backwave.store.database.locking import lock_wait
+from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.store.portable import claim as portable
 from tests import factories
@@ -202,7 +202,7 @@ def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch
 def test_a_row_taken_in_between_is_left_out(monkeypatch):
     """G3: where rows cannot be locked, a job that a rival took after it was picked stays the rival's."""
     jobs, rival = [ready() for _ in range(3)], "host:2:b"
-    read = portable.Pick.of
+    read = portable.Candidate.from_row
 
     def slow_read(values, at):
         Job.objects.filter(pk=jobs[1].pk, state=JobState.READY).update(
@@ -210,7 +210,7 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
         )
         return read(values, at)
 
-    monkeypatch.setattr(portable.Pick, "of", slow_read)
+    monkeypatch.setattr(portable.Candidate, "from_row", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     taken = claim()
@@ -222,13 +222,13 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
 def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
     """G6: nor is a number given twice to a job that a rival took and handed back meanwhile."""
     job = ready()
-    read = portable.Pick.of
+    read = portable.Candidate.from_row
 
     def slow_read(values, at):
         Job.objects.filter(pk=job.pk).update(attempt=1)
         return read(values, at)
 
-    monkeypatch.setattr(portable.Pick, "of", slow_read)
+    monkeypatch.setattr(portable.Candidate, "from_row", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     assert claim() == []
@@ -266,7 +266,7 @@ def test_locked_rows_are_passed_over():
     stuck, free = ready(priority=1), ready()
 
     # A claim that waits for the lock fails, and does not hang.
-    with locked(stuck), transaction.atomic(), lock_wait(1, "default"):
+    with locked(stuck), transaction.atomic(), limit_lock_wait(1, "default"):
         taken = claim()
 
     assert ids(taken) == [free.pk]

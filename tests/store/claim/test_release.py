@@ -6,7 +6,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from tests.factories import (
     LEASE,
     NOW,
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db
 
 
 def release(*known, worker=WORKER, now=NOW):
-    return release_unknown([job.key for job in known], worker=worker, using="default", now=now)
+    return release_unknown_leases([job.key for job in known], worker=worker, using="default", now=now)
 
 
 def test_unknown_jobs_go_back_at_no_cost():

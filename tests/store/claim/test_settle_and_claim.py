@@ -7,7 +7,7 @@ from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.outcome import InDoubt, Released, Snoozed, Succeeded
-from django_backwave.core.protocol import QueuePosition, Verdict
+from django_backwave.core.protocol import QueuePosition, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim.claim import claim as store_claim
@@ -37,7 +37,12 @@ from tests.store.settle.test_settle import history_away
 pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
-APPLIED, CANCELLED, LOCKED, STALE = Verdict.APPLIED, Verdict.CANCELLED, Verdict.LOCKED, Verdict.STALE
+APPLIED, CANCELLED, LOCKED, STALE = (
+    SettleVerdict.APPLIED,
+    SettleVerdict.CANCELLED,
+    SettleVerdict.LOCKED,
+    SettleVerdict.STALE,
+)
 LONE = '"\ud800"'  # half of a character, which no database takes
 
 #: What a job may have that keeps it from waiting for a slot.
@@ -438,7 +443,7 @@ def test_an_outcome_that_the_database_refuses_keeps_nobody_from_claiming(positio
 
     verdicts, taken = turn([*map(report, jobs, given)], request())
 
-    assert verdicts.pop(position) is Verdict.REFUSED
+    assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2
     assert ids(taken.jobs) == [job.pk for job in due]
     assert {row(job).attempt for job in due} == {1}
@@ -458,7 +463,7 @@ def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
 
     verdicts, taken = turn([doubtful], request())
 
-    assert verdicts == [Verdict.LANDED if landed else APPLIED]
+    assert verdicts == [SettleVerdict.LANDED if landed else APPLIED]
     assert outcomes(job) == [(1, "succeeded" if landed else "failed")]
     assert ids(taken.jobs) == [due.pk]
 

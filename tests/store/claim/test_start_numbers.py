@@ -7,15 +7,15 @@ from django.db import transaction
 from django.db.models import F
 from django.urls import reverse
 
-from django_backwave.client.backend_lookup import first_of_ours
+from django_backwave.client.backend_lookup import default_backend
 from django_backwave.core.outcome import Cancelled, Released, Unroutable
 from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.limits.lanes import move_to_lanes
-from django_backwave.store.maintenance.expire import expire, expire_dead
-from django_backwave.store.settle.settle import complete
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
+from django_backwave.store.settle.settle import complete_atomic_job
 from tests.factories import FAILED, NOW, WORKER, after, attempts, claimed, reclaimed, report, row, send
 from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
@@ -43,14 +43,14 @@ UNSTARTED = {
     "released": hand_back,
     "unroutable": lambda job: hand_back(job, Unroutable("unknown")),
     "cancelled": lambda job: hand_back(job, Cancelled()),
-    "unknown claim": lambda job: release_unknown([], worker=WORKER, **HERE),
+    "unknown claim": lambda job: release_unknown_leases([], worker=WORKER, **HERE),
     "moved to a lane": lambda job: move_to_lanes([(job, "crm")], worker=WORKER, **HERE),
 }
 PERHAPS_STARTED = {
     "stopped": lambda job: send(report(job, Released())),
     "failed before its start": lambda job: hand_back(job, FAILED),
     "lapsed": lambda job: expire(jitter=float, using="default", now=after(3600)),
-    "left by a process": lambda job: expire_dead(WORKER, ordered=True, jitter=float, **HERE),
+    "left by a process": lambda job: expire_dead_worker(WORKER, ordered=True, jitter=float, **HERE),
     "outcome lost": lambda job: (Job.objects.update(started_at=NOW), UNSTARTED["unknown claim"](job)),
 }
 
@@ -77,7 +77,7 @@ def test_one_batch_counts_each_job_for_itself():
 def test_an_atomic_success_records_its_number():
     job = claimed_twice()
     with transaction.atomic():
-        assert complete(report(job), worker=WORKER, **HERE)
+        assert complete_atomic_job(report(job), worker=WORKER, **HERE)
 
     assert [(each.number, each.start_number) for each in attempts(job)] == [(2, 1)]
 
@@ -108,7 +108,7 @@ def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
 
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
 
-    assert first_of_ours().get_result(str(job.job_id)).attempts == 2
+    assert default_backend().get_result(str(job.job_id)).attempts == 2
     assert re.findall('"bw-attempt" aria-label="(.*?)"', page) == ["Attempt 2", "Attempt 1", "Not started"]
     assert re.search(r"Attempt</dt>\s*<dd[^>]*>2<", page)
     assert re.findall(r">(\d+)</td>", page.partition('id="bw-steps"')[2].partition("</table>")[0]) == ["1"]

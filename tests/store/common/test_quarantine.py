@@ -8,13 +8,13 @@ from django.urls import reverse
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from django_backwave.models.readable import skipping
-from django_backwave.monitoring.doctor import examine
+from django_backwave.models.readable import skipping_unreadable
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store.claim.claim import scan
-from django_backwave.store.common.quarantine import set_aside
+from django_backwave.store.common.quarantine import quarantine_unreadable_jobs
 from django_backwave.store.database import compiled
-from django_backwave.store.maintenance.expire import expire, expire_dead
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.operate import actions
 from tests.admin.conftest import staff
 from tests.factories import FAILED, NOW, WORKER, after, claim, claimed, contents, ready, report, row, send
@@ -36,7 +36,7 @@ def sweep(now):
 
 
 def put_aside(now=NOW, **options):
-    return set_aside(using="default", now=now, **options)
+    return quarantine_unreadable_jobs(using="default", now=now, **options)
 
 
 def test_a_job_that_cannot_be_read_is_quarantined_with_what_stood_there():
@@ -118,7 +118,7 @@ def test_what_a_dead_worker_held_is_not():
     bad, good = claimed(), claimed()
     write(Job, bad.job_id, "backoff_base", "'long'")
 
-    ended = expire_dead(WORKER, ordered=False, jitter=lambda: 0.5, using="default", now=after(1))
+    ended = expire_dead_worker(WORKER, ordered=False, jitter=lambda: 0.5, using="default", now=after(1))
 
     assert [each.key.job_id for each in ended] == [good.job_id]
     assert row(bad).job_state is JobState.QUARANTINED
@@ -139,7 +139,7 @@ def test_other_errors_are_not_taken_for_it(monkeypatch):
     def fail(*_, **__):
         raise ZeroDivisionError
 
-    monkeypatch.setattr(claiming, "engine", fail)
+    monkeypatch.setattr(claiming, "get_engine", fail)
     ready()
     before = contents()
 
@@ -161,7 +161,7 @@ def test_the_doctor_tells_of_them():
     write(Job, ready().pk, "backoff_base", "'long'")
     write(Job, claimed().job_id, "due_at", "'soon'")
 
-    found = {result.check: result for result in examine(known=[], using="default", now=NOW)}
+    found = {result.check: result for result in run_all_checks(known=[], using="default", now=NOW)}
 
     told = found["unreadable-rows"]
     assert told.severity is Severity.ERROR
@@ -172,7 +172,7 @@ def test_skipping_leaves_out_only_rows_whose_selected_values_are_unreadable():
     bad, good = ready(), ready()
     write(Job, bad.pk, "name", "CAST(x'ff' AS TEXT)")
 
-    with skipping():
+    with skipping_unreadable():
         jobs = Job.objects.using("default").order_by("pk")
         assert list(jobs.all()) == [good]
         assert list(jobs.values_list(Upper("name"), flat=True)) == [good.name.upper()]
@@ -181,12 +181,12 @@ def test_skipping_leaves_out_only_rows_whose_selected_values_are_unreadable():
 
 
 def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
-    @compiled.once
+    @compiled.cached_statement
     def attempts(*, using):
-        return compiled.selecting(Job.objects.using(using).values_list("max_attempts"))
+        return compiled.compile_select(Job.objects.using(using).values_list("max_attempts"))
 
     write(Job, ready().pk, "max_attempts", "'many'")
-    with skipping():
+    with skipping_unreadable():
         attempts(using="default")
 
     assert attempts(using="default") == [("many",)]

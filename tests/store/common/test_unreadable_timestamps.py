@@ -10,7 +10,7 @@ from django.db.models import Max, Min
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.models import Job
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from tests.factories import ready
 from tests.fuzz.garbage import write
 
@@ -62,7 +62,7 @@ def test_no_instant_is_read_as_none(settings, use_tz):
 
 def test_the_order_of_an_instant_that_is_selected_names_the_bare_column():
     """What is made of the column for reading has no index."""
-    rows = Job.objects.order_by(by_instant("due_at", descending=True), "pk").values_list("due_at", "pk")
+    rows = Job.objects.order_by(timestamp_order("due_at", descending=True), "pk").values_list("due_at", "pk")
 
     order = str(rows.query).partition("ORDER BY")[2]
 

@@ -8,9 +8,9 @@ from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.models import Job
-from django_backwave.monitoring.doctor_checks import Limits, Severity
+from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.monitoring.doctor_checks import cluster_writers as doctor
-from django_backwave.monitoring.doctor_checks.run_checks import Group, answers
+from django_backwave.monitoring.doctor_checks.run_checks import CheckGroup, run_check_group
 from django_backwave.store.database import cluster
 from django_backwave.store.enqueue.unique import generations
 from django_backwave.worker import clock
@@ -42,21 +42,23 @@ class Node(dict):
 def node(monkeypatch):
     node = Node()
     monkeypatch.setattr(cluster, "connections", {"default": Mock(vendor="mysql")})
-    monkeypatch.setattr(cluster, "_show", node.show)
+    monkeypatch.setattr(cluster, "_run_show", node.show)
     monkeypatch.setattr(doctor, "time", Mock(sleep=lambda _: node.meanwhile()))
     return node
 
 
 def severity():
-    [result] = answers(
-        Group(("writers",), lambda: doctor.check_writers(using="default")), Limits(), "default"
+    [result] = run_check_group(
+        CheckGroup(("writers",), lambda: doctor.check_cluster_writers(using="default")),
+        CheckLimits(),
+        "default",
     )
     return result.severity
 
 
 def test_a_single_server_is_asked_once_at_most():
     with CaptureQueriesContext(connection) as sent:
-        assert list(doctor.check_writers(using="default")) == []
+        assert list(doctor.check_cluster_writers(using="default")) == []
 
     assert len(sent) == (connection.vendor == "mysql")
 
@@ -73,9 +75,9 @@ def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_w
 
     send_receipt.using(key="7").enqueue(7)
     row = Job.objects.values().get()
-    assert not cluster.compares_writes("default")
+    assert not cluster.is_cluster_node("default")
     alone = rows_written_by_a_duplicate()
-    monkeypatch.setattr(generations, "compares_writes", lambda _: True)
+    monkeypatch.setattr(generations, "is_cluster_node", lambda _: True)
 
     assert rows_written_by_a_duplicate() == alone + 2
     assert Job.objects.values().get() == row
@@ -128,7 +130,7 @@ def sweep_at(monkeypatch):
     def sweep_at(seconds):
         monkeypatch.setattr(clock, "monotonic", lambda: seconds)
         log.reset_mock()
-        worker.do(SWEEP)
+        worker.run_batch(SWEEP)
         lines = [(level, line % tuple(values)) for (level, line, *values), _ in log.call_args_list]
         return [level for level, line in lines if line.startswith("action=several_writers ")]
 

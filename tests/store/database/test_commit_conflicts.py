@@ -7,7 +7,7 @@ from django.db import OperationalError, connection
 
 from django_backwave.core.states import RUNNING
 from django_backwave.models import Pause
-from django_backwave.store.database.errors import in_doubt, lost_deadlock
+from django_backwave.store.database.errors import is_deadlock, may_have_been_applied
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.settle import atomic
 from tests.factories import NOW, WORKER, claimed, report, row
@@ -40,11 +40,11 @@ def refusing_one_commit(error):
 
 
 def test_it_is_known_not_to_be_applied(conflict):
-    assert (lost_deadlock(conflict), in_doubt(conflict)) == (True, False)
+    assert (is_deadlock(conflict), may_have_been_applied(conflict)) == (True, False)
 
 
 def test_another_error_during_commit_is_no_deadlock():
-    assert not lost_deadlock(OperationalError(1180, "Got error 28 - 'No space left on device' during COMMIT"))
+    assert not is_deadlock(OperationalError(1180, "Got error 28 - 'No space left on device' during COMMIT"))
 
 
 def test_a_schedule_is_tried_again_and_has_not_failed(conflict, clock):
@@ -67,7 +67,7 @@ def test_an_atomic_job_is_put_off(conflict):
     with (
         refusing_one_commit(conflict),
         pytest.raises(atomic.DatabaseBusy, match="the commit was refused"),
-        atomic.completing(
+        atomic.atomic_job_transaction(
             completion, job, worker=WORKER, report=lambda: report(job), using="default", now=NOW
         ),
     ):

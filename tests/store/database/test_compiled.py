@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Tag
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import inserting, selecting, updating
+from django_backwave.store.database.compiled import compile_insert, compile_select, compile_update
 from django_backwave.store.database.locking import skip_locked
 from tests.factories import NOW, after, ready, row, second_connection
 
@@ -27,19 +27,19 @@ def _found(ids, others, due, *, using):
     return jobs.order_by("pk").values_list("pk", "name", "due_at", "payload")
 
 
-@compiled.once
+@compiled.cached_statement
 def found(ids, others, due, *, using):
-    return selecting(_found(ids, others, due, using=using))
+    return compile_select(_found(ids, others, due, using=using))
 
 
-@compiled.once
+@compiled.cached_statement
 def change(ids, values, *, using):
-    return updating(Job.objects.using(using).filter(pk__in=ids), **values)
+    return compile_update(Job.objects.using(using).filter(pk__in=ids), **values)
 
 
-@compiled.once
+@compiled.cached_statement
 def add_tags(rows, *, using):
-    return inserting([Tag(**each) for each in rows], using=using)
+    return compile_insert([Tag(**each) for each in rows], using=using)
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -52,7 +52,7 @@ def test_each_call_returns_what_the_orm_returns(settings, use_tz):
         (set(ids), HOSTILE[1:5], after(99)),
         (ids, HOSTILE[:1], after(1)),
         (ids, [], Value(after(2))),
-        (ids, [], clock.instant("default", after(3))),
+        (ids, [], clock.current_time("default", after(3))),
         ([], HOSTILE, after(99)),
     ]
 
@@ -67,10 +67,10 @@ def test_each_call_returns_what_the_orm_returns(settings, use_tz):
 def test_a_statement_is_built_once_for_each_shape():
     built = []
 
-    @compiled.once
+    @compiled.cached_statement
     def named(ids, key, *, column, using):
         built.append(column)
-        return selecting(Job.objects.using(using).filter(pk__in=ids, key=key).values_list(column))
+        return compile_select(Job.objects.using(using).filter(pk__in=ids, key=key).values_list(column))
 
     jobs = [ready(name=f"job{n}", priority=n) for n in range(3)]
     ids = [job.pk for job in jobs]
@@ -119,9 +119,11 @@ def test_a_failed_write_marks_the_transaction_as_the_orm_does():
 
 
 def test_the_tests_refuse_a_statement_that_keeps_the_time_of_its_first_call():
-    @compiled.once
+    @compiled.cached_statement
     def due(*, using):
-        return selecting(Job.objects.using(using).filter(due_at__lte=clock.instant(using)).values_list("pk"))
+        return compile_select(
+            Job.objects.using(using).filter(due_at__lte=clock.current_time(using)).values_list("pk")
+        )
 
     with pytest.raises(AssertionError, match="compiled once"):
         due(using="default")
@@ -135,9 +137,9 @@ def test_a_value_of_an_unknown_type_is_refused():
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_lock_needs_a_transaction_each_time():
-    @compiled.once
+    @compiled.cached_statement
     def lock(ids, *, using):
-        return selecting(
+        return compile_select(
             skip_locked(Job.objects.using(using).filter(pk__in=ids), using=using).values_list("pk")
         )
 
@@ -151,9 +153,9 @@ def test_a_lock_needs_a_transaction_each_time():
 
 @pytest.mark.django_db(transaction=True)
 def test_a_read_of_readable_rows_runs_on_a_new_connection():
-    @compiled.once
+    @compiled.cached_statement
     def names(*, using):
-        return selecting(Job.objects.using(using).readable().values_list("name"))
+        return compile_select(Job.objects.using(using).readable().values_list("name"))
 
     ready(name="kept")
     for _ in range(2):

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Key
-from django_backwave.store.database.locking import skip_locked, waiting, writing
+from django_backwave.store.database.locking import lock_rows, skip_locked, write_transaction
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import NOW, ready, second_connection
 from tests.store.generations import enqueue, keyed
@@ -37,12 +37,12 @@ def test_an_operator_waits_for_no_other_job(operation):
         assert len(operation([job.pk for job in wanted], using="default", now=NOW)) == 3
 
 
-@pytest.mark.parametrize("lock", [waiting, skip_locked])
+@pytest.mark.parametrize("lock", [lock_rows, skip_locked])
 def test_no_other_job_stays_locked(lock):
     """MySQL would look for these by their states, and keep whatever it has seen on its way."""
     wanted, *others = (ready() for _ in range(9))
     states = [JobState.WAITING, JobState.READY]
-    with writing("default"):
+    with write_transaction("default"):
         rows = Job.objects.filter(pk__in=[wanted.pk, new_id()], state__in=states).order_by("pk")
         assert len(lock(rows, using="default").values_list("pk")) == 1
         with second_connection() as other, transaction.atomic(using=other):
@@ -53,7 +53,7 @@ def test_no_other_job_stays_locked(lock):
 def test_who_leaves_some_out_does_not_look_by_their_ids():
     """MySQL would walk all of the table, and lock what it walks over."""
     wanted, *others = (ready(state=JobState.SUCCEEDED, finished_at=NOW) for _ in range(9))
-    with writing("default"), CaptureQueriesContext(connection) as sent:
+    with write_transaction("default"), CaptureQueriesContext(connection) as sent:
         rows = Job.objects.filter(state=JobState.SUCCEEDED).exclude(pk__in=[job.pk for job in others])
         assert [job.pk for job in skip_locked(rows, using="default")] == [wanted.pk]
 
@@ -71,7 +71,7 @@ def test_a_key_that_changes_waits_for_no_other():
     Job.objects.update(state=JobState.SUCCEEDED)
     with second_connection() as other, transaction.atomic(using=other):
         held = Key.objects.using(other).filter(key="a")
-        assert len(waiting(held, using=other)) == 1
+        assert len(lock_rows(held, using=other)) == 1
         told = enqueue(*(keyed(key, "new_generation") for key in "bcd"))
 
     assert [number for _, number in told] == [2, 2, 2]

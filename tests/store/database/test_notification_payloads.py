@@ -9,7 +9,14 @@ from hypothesis import strategies as st
 
 from django_backwave.core.states import WAITING
 from django_backwave.store.database import notify
-from django_backwave.store.database.notify import ANYWHERE, BURST, CHANNEL, News, Subscription, Throttle
+from django_backwave.store.database.notify import (
+    ANY_QUEUE,
+    BURST_SIZE,
+    CHANNEL,
+    DueJobNotice,
+    Subscription,
+    Throttle,
+)
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from tests.factories import new_job, second_connection
 from tests.processes import wait_until
@@ -19,9 +26,9 @@ pytestmark = pytest.mark.rest
 names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))
 
 
-@given(st.builds(News, names, names, st.booleans()))
+@given(st.builds(DueJobNotice, names, names, st.booleans()))
 def test_any_news_is_read_as_it_was_sent(news):
-    assert News.read(news.payloads()[1]) == news
+    assert DueJobNotice.from_payload(news.payloads()[1]) == news
 
 
 @pytest.mark.parametrize(
@@ -30,11 +37,13 @@ def test_any_news_is_read_as_it_was_sent(news):
     ids=len,
 )
 def test_nonsense_makes_a_worker_look_everywhere(payload):
-    assert News.read(payload) == News(ANYWHERE, "", True)
+    assert DueJobNotice.from_payload(payload) == DueJobNotice(ANY_QUEUE, "", True)
 
 
 def test_a_later_release_may_say_more():
-    assert News.read(json.dumps(["mail", "", False, {"new": 1}])) == News("mail", "", False)
+    assert DueJobNotice.from_payload(json.dumps(["mail", "", False, {"new": 1}])) == DueJobNotice(
+        "mail", "", False
+    )
 
 
 @pytest.mark.only_on("postgres")
@@ -46,13 +55,13 @@ class TestHeard:
         monkeypatch.setattr(notify, "_throttle", Throttle(lambda: 0.0))
         with second_connection() as alias:
             subscription, received = Subscription(alias), set()
-            receive = subscription._received
+            receive = subscription._drain
 
             def read():
                 send_bare("end")
                 wait_until(lambda: received.update(receive()) or any(each[2] == "end" for each in received))
-                subscription._received = lambda: received
-                return [each for each in subscription.news() if each.queue != "end"]
+                subscription._drain = lambda: received
+                return [each for each in subscription.read_notices() if each.queue != "end"]
 
             yield read
 
@@ -60,9 +69,9 @@ class TestHeard:
     def test_one_job_is_one_piece_of_news(self, heard, queue):
         insert_one(new_job(queue=queue, lane="smtp/" + "😀" * 100, state=WAITING), using="default")
 
-        assert heard() == [News(queue, "smtp/" + "😀" * 100, False)]
+        assert heard() == [DueJobNotice(queue, "smtp/" + "😀" * 100, False)]
 
-    @pytest.mark.parametrize(("jobs", "marks"), [(BURST // 2, [False]), (BURST, [False, True])])
+    @pytest.mark.parametrize(("jobs", "marks"), [(BURST_SIZE // 2, [False]), (BURST_SIZE, [False, True])])
     def test_it_warns_before_any_is_left_out(self, heard, jobs, marks):
         with transaction.atomic():
             for _ in range(jobs):
@@ -75,14 +84,14 @@ class TestHeard:
             insert_one(new_job(queue="mail"), using="default")
             insert_many([new_job(queue="mail"), new_job(queue="mail")], using="default")
 
-        assert heard() == [News("mail", "", False), News("mail", "", True)]
+        assert heard() == [DueJobNotice("mail", "", False), DueJobNotice("mail", "", True)]
 
     def test_a_client_of_an_earlier_release_is_heard_beside_a_new_one(self, heard):
         with second_connection("third") as third:
             insert_one(new_job(queue="mail"), using=third)
         send_bare("mail")
 
-        assert heard() == [News("mail", "", False), News("mail", "", True)]
+        assert heard() == [DueJobNotice("mail", "", False), DueJobNotice("mail", "", True)]
 
 
 def send_bare(queue):

@@ -10,14 +10,21 @@ from django.core.checks import run_checks
 from django.db import connection, connections, transaction
 
 from django_backwave.core.outcome import Released, Snoozed
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.database import notify
-from django_backwave.store.database.notify import BURST, CHANNEL, MOST_QUEUES, SPACING, Subscription, Throttle
+from django_backwave.store.database.notify import (
+    BURST_SIZE,
+    CHANNEL,
+    MAX_TRACKED_QUEUES,
+    SPACING_SECONDS,
+    Subscription,
+    Throttle,
+)
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from django_backwave.store.maintenance.expire import expire_dead
+from django_backwave.store.maintenance.expire import expire_dead_worker
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.operate.adjust import change, reschedule, run_now
 from django_backwave.store.settle.settle import settle_and_claim
@@ -55,12 +62,12 @@ class EndListener:
     def __init__(self, alias):
         self._subscription = Subscription(alias, channels=[CHANNEL])  # as a worker of 0.3 does
 
-    def heard(self):
+    def read_payloads(self):
         """Return the payloads so far: a last one is sent, and waited for, after which nothing can come."""
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_notify(%s, %s)", [CHANNEL, END])
         payloads = set()
-        wait_until(lambda: END in payloads or payloads.update(self._subscription.heard()))
+        wait_until(lambda: END in payloads or payloads.update(self._subscription.read_payloads()))
         return payloads - {END}
 
 
@@ -87,7 +94,7 @@ class TestWhatIsSent:
             else:
                 insert_one(new_job(queue="mail"), using="default")
 
-            assert ear.heard() == ({"mail", "b"} if many else {"mail"})
+            assert ear.read_payloads() == ({"mail", "b"} if many else {"mail"})
 
     @pytest.mark.parametrize(
         "queue", ["q" * 100, "ü" * 100, "😀" * 100, "a'b\\c\"%s $1"], ids=["long", "wide", "wider", "odd"]
@@ -97,7 +104,7 @@ class TestWhatIsSent:
         with listening() as ear:
             insert_one(new_job(queue=queue), using="default")
 
-            assert ear.heard() == {queue}
+            assert ear.read_payloads() == {queue}
 
     @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
     def test_nothing_before_the_commit(self, many):
@@ -106,10 +113,10 @@ class TestWhatIsSent:
         with listening() as ear, second_connection("third") as third:
             with transaction.atomic(using=third):
                 insert([new_job(queue="mail")], using=third)
-                before = ear.heard()
+                before = ear.read_payloads()
 
             assert before == set()
-            assert ear.heard() == {"mail"}
+            assert ear.read_payloads() == {"mail"}
 
     def test_nothing_after_a_rollback(self):
         """G1: what rolls back wakes nobody, and the next enqueue wakes all the same."""
@@ -117,11 +124,11 @@ class TestWhatIsSent:
             with pytest.raises(ZeroDivisionError), transaction.atomic():
                 insert_one(new_job(queue="mail"), using="default")
                 raise ZeroDivisionError
-            after_rollback = ear.heard()
+            after_rollback = ear.read_payloads()
             insert_one(new_job(queue="mail"), using="default")
 
             assert after_rollback == set()
-            assert ear.heard() == {"mail"}
+            assert ear.read_payloads() == {"mail"}
 
     def test_a_savepoint_that_rolls_back_takes_only_its_own(self):
         """G1: the next enqueue in the same transaction is heard of."""
@@ -132,7 +139,7 @@ class TestWhatIsSent:
                     raise ZeroDivisionError
                 insert_one(new_job(queue="mail"), using="default")
 
-            assert ear.heard() == {"mail"}
+            assert ear.read_payloads() == {"mail"}
 
     def test_what_is_due_later_wakes_nobody(self):
         """A worker learns of it from its next look, and would find nothing now."""
@@ -141,7 +148,7 @@ class TestWhatIsSent:
             insert_one(new_job(run_after=later), using="default")
             insert_many([new_job(run_after=later)], using="default")
 
-            assert ear.heard() == set()
+            assert ear.read_payloads() == set()
 
     def test_it_can_be_switched_off(self, settings):
         """NOTIFY False: nothing is sent."""
@@ -150,7 +157,7 @@ class TestWhatIsSent:
             insert_one(new_job(), using="default")
             insert_many([new_job()], using="default")
 
-            assert ear.heard() == set()
+            assert ear.read_payloads() == set()
 
     def test_it_costs_no_statement(self, django_assert_num_queries):
         """G12: the notification rides in the INSERT."""
@@ -159,7 +166,7 @@ class TestWhatIsSent:
                 insert_one(new_job(queue="mail"), using="default")
 
             assert "PG_NOTIFY" in queries.captured_queries[0]["sql"]
-            assert ear.heard() == {"mail"}
+            assert ear.read_payloads() == {"mail"}
 
     def test_it_changes_nothing_in_the_row(self):
         """Both ways of enqueueing give the instant that they return, with a notification and without."""
@@ -172,14 +179,14 @@ class TestWhatIsSent:
     def test_after_a_burst_there_is_one_in_a_while(self):
         """G12: ten go through, for the clock of this test stands still."""
         with listening() as ear:
-            for _ in range(BURST):
+            for _ in range(BURST_SIZE):
                 insert_one(new_job(queue="mail"), using="default")
-            first = ear.heard()
+            first = ear.read_payloads()
             insert_one(new_job(queue="mail"), using="default")
             insert_many([new_job(queue="mail")], using="default")
 
             assert first == {"mail"}
-            assert ear.heard() == set()
+            assert ear.read_payloads() == set()
 
     @pytest.mark.parametrize(
         "act",
@@ -198,11 +205,11 @@ class TestWhatIsSent:
         done = ready(state=JobState.SUCCEEDED.value)
         with listening() as ear:
             act(done)
-            nothing = ear.heard()
+            nothing = ear.read_payloads()
             act(job)
 
             assert nothing == set()
-            assert ear.heard() == {notify.ANYWHERE}
+            assert ear.read_payloads() == {notify.ANY_QUEUE}
 
     @pytest.mark.parametrize(
         "hand_back",
@@ -215,7 +222,7 @@ class TestWhatIsSent:
                 unroutable_grace=0.0,
                 using="default",
             ),
-            lambda _: expire_dead(WORKER, ordered=True, jitter=lambda: 0.0, using="default"),
+            lambda _: expire_dead_worker(WORKER, ordered=True, jitter=lambda: 0.0, using="default"),
         ],
         ids=["settle", "settle and claim", "supervisor"],
     )
@@ -226,24 +233,24 @@ class TestWhatIsSent:
             hand_back(job)
 
             assert row(job).state == JobState.READY
-            assert ear.heard() == {"mail"}
+            assert ear.read_payloads() == {"mail"}
 
     def test_what_a_lost_claim_held_wakes_workers(self):
         """G11: its queue is not read."""
         claimed(now=None)
         with listening() as ear:
-            release_unknown([], worker=WORKER, using="default")
+            release_unknown_leases([], worker=WORKER, using="default")
 
-            assert ear.heard() == {notify.ANYWHERE}
+            assert ear.read_payloads() == {notify.ANY_QUEUE}
 
     def test_what_has_ended_or_is_due_later_wakes_nobody(self):
         """A retry is due after its backoff."""
         jobs = [claimed(now=None) for _ in range(3)]
         with listening() as ear:
             for job, outcome in zip(jobs, (SUCCEEDED, FAILED, Snoozed(5.0)), strict=True):
-                assert send(report(job, outcome), now=None) == [Verdict.APPLIED]
+                assert send(report(job, outcome), now=None) == [SettleVerdict.APPLIED]
 
-            assert ear.heard() == set()
+            assert ear.read_payloads() == set()
 
 
 @pytest.mark.only_on("sqlite", "mysql")
@@ -272,13 +279,13 @@ def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
     time = Time()
     throttle = Throttle(time)
 
-    at_once = [throttle.permits("default", "mail") for _ in range(BURST + 5)]
-    time.now += SPACING * 1.01
+    at_once = [throttle.permits("default", "mail") for _ in range(BURST_SIZE + 5)]
+    time.now += SPACING_SECONDS * 1.01
     later = [throttle.permits("default", "mail") for _ in range(3)]
     time.now += 60
-    after_a_pause = [throttle.permits("default", "mail") for _ in range(BURST + 5)]
+    after_a_pause = [throttle.permits("default", "mail") for _ in range(BURST_SIZE + 5)]
 
-    assert at_once == [True] * BURST + [False] * 5
+    assert at_once == [True] * BURST_SIZE + [False] * 5
     assert later == [True, False, False]
     assert after_a_pause == at_once
 
@@ -286,7 +293,7 @@ def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
 def test_the_throttle_counts_each_queue_and_database_for_itself():
     """A busy queue delays no other."""
     throttle = Throttle(Time())
-    for _ in range(BURST + 1):
+    for _ in range(BURST_SIZE + 1):
         throttle.permits("default", "mail")
 
     assert not throttle.permits("default", "mail")
@@ -304,17 +311,17 @@ def test_the_throttle_sends_no_more_than_its_rate():
         sent += throttle.permits("default", "mail")
         time.now += 0.001
 
-    assert sent <= 10 / SPACING + BURST
+    assert sent <= 10 / SPACING_SECONDS + BURST_SIZE
 
 
 def test_the_throttle_does_not_grow_for_ever():
     """Names of queues may be made of customers' numbers."""
     throttle = Throttle(Time())
 
-    for number in range(3 * MOST_QUEUES):
+    for number in range(3 * MAX_TRACKED_QUEUES):
         assert throttle.permits("default", f"customer-{number}")
 
-    assert len(throttle._used_until) <= MOST_QUEUES
+    assert len(throttle._used_until) <= MAX_TRACKED_QUEUES
 
 
 @pytest.mark.parametrize("value", [True, False, "other"])

@@ -18,7 +18,7 @@ from django_backwave.models import Job, Tag
 from django_backwave.models.fields import ExactTextField
 from django_backwave.store.claim.claim import scan
 from django_backwave.store.enqueue import enqueue
-from django_backwave.store.enqueue.enqueue import BATCH, insert_many, insert_one
+from django_backwave.store.enqueue.enqueue import BATCH_SIZE, insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire
 from tests.factories import NOW, WORKER, attempts, claim, lapsed, new_job, row, second_connection
 
@@ -62,7 +62,7 @@ def test_insert_many_is_all_or_none():
     twin = new_job()
 
     with pytest.raises(Exception, match=r"(?i)unique|duplicate"):
-        insert_many([*(new_job() for _ in range(BATCH)), twin, twin], using="default")
+        insert_many([*(new_job() for _ in range(BATCH_SIZE)), twin, twin], using="default")
 
     assert Job.objects.count() == 0
 
@@ -88,7 +88,7 @@ def test_insert_one_returns_when(now):
 
 def test_insert_many_reads_the_clock_once():
     """G10: jobs enqueued together have one instant, so that none of them comes due before another."""
-    jobs = [new_job() for _ in range(BATCH + 1)]
+    jobs = [new_job() for _ in range(BATCH_SIZE + 1)]
 
     with CaptureQueriesContext(connection) as queries:
         at = insert_many(jobs, using="default")
@@ -151,7 +151,7 @@ def test_many_are_written_as_one_is():
     assert [stored_row(job) for job in together] == [stored_row(job) for job in one_by_one]
 
 
-@pytest.mark.parametrize("number", [1, 2, BATCH + 1])
+@pytest.mark.parametrize("number", [1, 2, BATCH_SIZE + 1])
 def test_many_alike_are_many(number):
     """What all of them have in common, as most have, is in each row; one is a batch, too."""
     jobs = [new_job(expires=90.0, headers='{"a":1}') for _ in range(number)]
@@ -195,14 +195,16 @@ def test_many_large_ones_are_no_statement_that_the_server_refuses():
 
 
 def test_an_insert_takes_so_many_rows_and_so_much_text(monkeypatch):
-    monkeypatch.setattr(enqueue, "BATCH", 3)
-    monkeypatch.setattr(enqueue, "BATCH_TEXT", 100)
+    monkeypatch.setattr(enqueue, "BATCH_SIZE", 3)
+    monkeypatch.setattr(enqueue, "MAX_BATCH_CHARS", 100)
     large, small = new_job(payload="x" * 101), new_job(payload="x" * 26)
 
-    batches = enqueue._batches([large, small, small, small, small, large, *[small._replace(payload="")] * 7])
+    batches = enqueue._split_into_batches(
+        [large, small, small, small, small, large, *[small._replace(payload="")] * 7]
+    )
 
     assert [len(batch) for batch in batches] == [1, 3, 1, 1, 3, 3, 1]
-    assert list(enqueue._batches([])) == []
+    assert list(enqueue._split_into_batches([])) == []
 
 
 @two_databases

@@ -19,11 +19,11 @@ from django_backwave.core.operation import Disposition, Resolution
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.models import Job, Key, Operation
-from django_backwave.monitoring.doctor import examine
-from django_backwave.monitoring.doctor_checks import Limits, Severity
+from django_backwave.monitoring.doctor import run_all_checks
+from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
 from django_backwave.store.enqueue import prepared
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from django_backwave.store.enqueue.prepared import Command, carry_out, resolve
+from django_backwave.store.enqueue.prepared import EnqueueCommand, execute_command, resolve
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
@@ -39,7 +39,7 @@ DAY = 24 * 3600.0
 
 def command(*, digest="the work", plain=False, **changes):
     """Return a command that was prepared at `NOW`."""
-    return Command(new_job(**changes), digest, after(300), after(300 + DAY), plain)
+    return EnqueueCommand(new_job(**changes), digest, after(300), after(300 + DAY), plain)
 
 
 def keyed(on_conflict=OnConflict.RETURN, key="k", **changes):
@@ -48,7 +48,7 @@ def keyed(on_conflict=OnConflict.RETURN, key="k", **changes):
 
 
 def carried(given, *, using="default", now=NOW):
-    return carry_out(given, using=using, now=now)
+    return execute_command(given, using=using, now=now)
 
 
 def resolved(given, *, timeout=PATIENCE, using="default", now=NOW):
@@ -76,8 +76,8 @@ def test_it_makes_one_job_however_often():
     first, second = carried(given), carried(given)
 
     assert (first.now, second.now) == (True, False)
-    assert first.landed == second.landed
-    assert (first.landed.admission, first.landed.job_id) == (Admission.NEW, given.job.id)
+    assert first.result == second.result
+    assert (first.result.admission, first.result.job_id) == (Admission.NEW, given.job.id)
     assert Job.objects.get().tags.count() == 1
     assert Operation.objects.get().created is True
 
@@ -89,7 +89,7 @@ def test_callers_at_once_make_one_job(job):
 
     assert Job.objects.count() == 1
     assert sorted(each.now for each in found) == [False, False, False, True]
-    assert {each.landed.job_id for each in found} == {given.job.id}
+    assert {each.result.job_id for each in found} == {given.job.id}
 
 
 def test_it_waits_for_an_insert_that_is_open_elsewhere():
@@ -136,8 +136,8 @@ def test_after_the_deadline_what_was_done_is_found():
     first = carried(given)
     insert_one(plain.job, using="default", now=NOW)
 
-    assert carried(given, now=after(301)).landed == first.landed
-    assert carried(plain, now=after(301)).landed.job_id == plain.job.id
+    assert carried(given, now=after(301)).result == first.result
+    assert carried(plain, now=after(301)).result.job_id == plain.job.id
 
 
 @pytest.mark.parametrize("on_conflict", OnConflict)
@@ -147,9 +147,9 @@ def test_a_plain_enqueue_that_was_applied_counts(on_conflict):
 
     found = carried(given, now=after(1))
 
-    assert (found.landed.admission, found.landed.generation) == (Admission.NEW, 1)
+    assert (found.result.admission, found.result.generation) == (Admission.NEW, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
-    assert carried(given, now=after(2)).landed._replace(enqueued_at=NOW) == found.landed._replace(
+    assert carried(given, now=after(2)).result._replace(enqueued_at=NOW) == found.result._replace(
         enqueued_at=NOW
     )
 
@@ -161,24 +161,24 @@ def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
     [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using="default", now=NOW)
     send(report(taken))
 
-    assert carried(given, now=after(1)).landed.generation == 1
+    assert carried(given, now=after(1)).result.generation == 1
     assert Job.objects.count() == 1
 
 
 def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
     """After this call has looked for its job, and before it has locked the key."""
     given = keyed(OnConflict.NEW_GENERATION, plain=True, queue="mail")
-    look = prepared._job
+    look = prepared._find_job
 
     def look_too_early(job, using):
-        monkeypatch.setattr(prepared, "_job", look)
+        monkeypatch.setattr(prepared, "_find_job", look)
         keys.enqueue([given.job], using=using, now=NOW)
         [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using=using, now=NOW)
         send(report(taken))
 
-    monkeypatch.setattr(prepared, "_job", look_too_early)
+    monkeypatch.setattr(prepared, "_find_job", look_too_early)
     with transaction.atomic():
-        landed = carried(given, now=after(1)).landed
+        landed = carried(given, now=after(1)).result
 
     assert (landed.job_id, landed.generation) == (given.job.id, 1)
     assert (Job.objects.count(), Key.objects.get().generation) == (1, 1)
@@ -187,7 +187,7 @@ def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
 
 def test_a_plain_enqueue_that_is_still_open_counts():
     given = command(plain=True)
-    assert behind(open_insert(given), lambda: carried(given)).landed.job_id == given.job.id
+    assert behind(open_insert(given), lambda: carried(given)).result.job_id == given.job.id
     assert Job.objects.count() == 1
 
 
@@ -198,9 +198,9 @@ def test_a_key_leads_to_the_generation_that_exists_every_time():
 
     first, second = carried(given, now=after(1)), carried(given, now=after(2))
 
-    assert first.landed.job_id == second.landed.job_id == other.job.id
-    assert second.landed.admission is Admission.RETURN
-    assert second.landed.generation == 1
+    assert first.result.job_id == second.result.job_id == other.job.id
+    assert second.result.admission is Admission.RETURN
+    assert second.result.generation == 1
 
 
 def test_an_enqueue_that_its_key_refuses_leaves_no_operation():
@@ -221,7 +221,7 @@ def test_a_generation_that_was_pruned_says_how_it_ended():
     retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=after(99))
 
     assert Job.objects.count() == 0
-    assert carried(given, now=after(100)).landed.settled_as is JobState.SUCCEEDED
+    assert carried(given, now=after(100)).result.settled_as is JobState.SUCCEEDED
 
 
 # Resolving.
@@ -291,7 +291,9 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
 
 
 def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
-    monkeypatch.setattr(prepared, "_settle", Mock(side_effect=OperationalError("the server has gone away")))
+    monkeypatch.setattr(
+        prepared, "_resolve_with_tombstone", Mock(side_effect=OperationalError("the server has gone away"))
+    )
 
     with pytest.raises(OperationalError, match="gone away"):
         resolved(command())
@@ -362,7 +364,9 @@ def test_the_row_that_stands_in_the_way_never_runs():
 
 def test_the_doctor_finds_nothing_wrong_with_it():
     resolved(command(plain=True))
-    results = examine(limits=Limits(), known=("shop.send_receipt",), using="default", now=after(1))
+    results = run_all_checks(
+        limits=CheckLimits(), known=("shop.send_receipt",), using="default", now=after(1)
+    )
     assert [result for result in results if result.severity is Severity.ERROR] == []
 
 
@@ -470,7 +474,7 @@ def test_what_it_costs():
 
 
 def test_a_prune_by_hand_forgets_them_all(monkeypatch):
-    monkeypatch.setattr(retention, "SLICE", 1)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 1)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=1))
     for _ in range(3):
         carried(command())
@@ -479,12 +483,12 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
 
 
 def test_a_workers_prune_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
-    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = chores(keep_done=None, keep_dead=None, keep_received=None)
     for _ in range(3):
         carried(command())
-    assert worker.do(PRUNE) is True
+    assert worker.run_batch(PRUNE) is True
     assert Operation.objects.count() == 1
-    assert worker.do(PRUNE) is False
+    assert worker.run_batch(PRUNE) is False
     assert Operation.objects.count() == 0

@@ -6,7 +6,7 @@ from django_backwave import enqueue_many
 from django_backwave.core.outcome import Failed
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance import retention
 from tests import factories
 from tests.factories import ERROR, SUCCEEDED, WORKER, report, send
@@ -49,7 +49,7 @@ def finish(result, outcome=SUCCEEDED):
 
 def sweep():
     """Sweep as a worker does until it would rest, and return how often."""
-    sweeper = Sweeper()
+    sweeper = LatchSweeper()
     return next(number for number in range(1, 1000) if not sweeper.sweep(using="default").more)
 
 

@@ -30,7 +30,7 @@ def ran():
 
 @pytest.mark.parametrize("task", [total, atotal], ids=["sync", "async"])
 def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
-    monkeypatch.setattr("django_backwave.client.relatives.SLICE", 2)
+    monkeypatch.setattr("django_backwave.client.relatives.BATCH_SIZE", 2)
     parents = many(5)
     callback = task.using(after=parents[::-1], priority=99).enqueue()
     run_jobs(limit=2)

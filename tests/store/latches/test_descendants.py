@@ -10,7 +10,7 @@ from django_backwave.exceptions import InvalidJob, LikelyMistake
 from django_backwave.models import Action, Job
 from django_backwave.operations import RequeueResult
 from django_backwave.store.latches import descendants
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
 from tests.admin.conftest import staff, told, url
 from tests.store.latches.support import FATAL, finish, many, now, one, states, sweep
@@ -113,7 +113,7 @@ def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
     for _ in range(8):
         chain.append(one(chain[-1]))
     chain[0].cancel()
-    sweeper, cancelled = Sweeper(), descendants.cancelled
+    sweeper, cancelled = LatchSweeper(), descendants.cancelled_descendants
     sweeper.sweep(using="default")
 
     def before_a_sweep(*args, **options):
@@ -121,7 +121,7 @@ def test_it_catches_up_with_a_cancel_that_still_spreads(monkeypatch):
         sweeper.sweep(using="default")
         return found
 
-    monkeypatch.setattr(descendants, "cancelled", before_a_sweep)
+    monkeypatch.setattr(descendants, "cancelled_descendants", before_a_sweep)
     chain[0].requeue(), sweep()
 
     assert states(*chain) == "ready" + 8 * " waiting"
@@ -236,8 +236,8 @@ class TestInTheAdmin:
         assert states(child) == state
 
     def test_discard_all_keeps_the_answer_from_request_to_request(self, root, monkeypatch):
-        monkeypatch.setattr(bulk, "SLICE", 1)
-        monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.SLICES", 1)
+        monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
+        monkeypatch.setattr("django_backwave.admin.jobs.bulk_operations.MAX_BATCHES", 1)
         child = one(parent := one())
         fail(parent)
 

@@ -9,8 +9,8 @@ from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import InvalidJob, JobCancelled
 from django_backwave.models import Action, Attempt, Job
 from django_backwave.monitoring.doctor_checks import rows as doctor
-from django_backwave.monitoring.doctor_checks.results import Limits
-from django_backwave.monitoring.reads.latches import held_by_failures
+from django_backwave.monitoring.doctor_checks.results import CheckLimits
+from django_backwave.monitoring.reads.latches import jobs_held_by_failures
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store.maintenance import retention
 from django_backwave.store.operate import bulk
@@ -50,7 +50,7 @@ def test_the_history_stays_and_an_action_says_who_and_why(clock):
     assert (found.code, found.act, found.values) == ("discarded", False, {"actor": "7 anna", "seconds": 120})
     with pytest.raises(JobCancelled, match="discarded"):
         job.wait(0)
-    ended = doctor.finished_rows(JobState.CANCELLED, Limits(), using="default")
+    ended = doctor.sample_finished_rows(JobState.CANCELLED, CheckLimits(), using="default")
     assert [*doctor.check_rows(ended), *doctor.check_history(ended, using="default")] == []
 
 
@@ -99,7 +99,7 @@ def test_children_fare_as_after_a_cancel():
     requeued.requeue()
     operations.run_now([freed.id])
     sweep()
-    assert held_by_failures(using="default").count() == 2
+    assert jobs_held_by_failures(using="default").count() == 2
 
     parent.discard(done=False)
     sweep()
@@ -144,7 +144,7 @@ def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
 
 
 def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
-    monkeypatch.setattr(bulk, "SLICE", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     jobs = []
     for _ in range(3):
         jobs.append(dead(tags=[TAG]))
@@ -173,7 +173,7 @@ def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
     clock.advance(seconds=days * DAY)
     keeps = {"keep_done": 7 * DAY, "keep_dead": keep_dead, "using": "default"}
 
-    assert retention.prunable(**keeps) == retention.prune(**keeps)
+    assert retention.count_prunable(**keeps) == retention.prune(**keeps)
 
     assert states(job, plain) == left
 
@@ -195,7 +195,7 @@ def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
 
 def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
     job = dead()
-    monkeypatch.setattr(bulk, "_ancestors", lambda *_: job.discard() and [])
+    monkeypatch.setattr(bulk, "_ancestors_to_requeue", lambda *_: job.discard() and [])
 
     assert not operations.requeue_matching(name="step").counts
     assert states(job) == "cancelled"

@@ -6,7 +6,7 @@ from threading import Barrier
 import pytest
 
 from django_backwave import JobState
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.store.latches import queries
@@ -33,7 +33,7 @@ def test_the_last_two_parents_end_at_one_instant():
 
 def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
     child, both = one(many(2)), Barrier(2)
-    monkeypatch.setattr(queries, "lock_free", queries.states)
+    monkeypatch.setattr(queries, "lock_skipping_locked", queries.states_by_id)
     monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(PATIENCE))
 
     together(*(lambda job=job: end(job) for job in claim("default", 2)))
@@ -67,4 +67,4 @@ def test_a_report_that_was_passed_over_takes_no_credit_for_another_outcome():
     job = start(one())
     end(job)
 
-    assert send(report(job, FAILED, passed_over=True), now=None) == [Verdict.STALE]
+    assert send(report(job, FAILED, passed_over=True), now=None) == [SettleVerdict.STALE]

@@ -12,7 +12,7 @@ from django_backwave.client import registry
 from django_backwave.core.outcome import Unroutable
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
-from django_backwave.store.maintenance.expire import expire, expire_dead
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, WORKER, report, send
 from tests.store.latches.handlers import alert, doomed, total
@@ -36,7 +36,7 @@ def test_a_worker_without_the_code_raises_the_alarm(clock, how):
             clock.advance(days=1)
             expire(jitter=float, using="default")
         elif how == "crash":
-            expire_dead(WORKER, ordered=False, jitter=float, using="default")
+            expire_dead_worker(WORKER, ordered=False, jitter=float, using="default")
         else:
             end(claimed, FAILED if how == "failure" else Unroutable("unknown"))
         send(report(claimed, FAILED, sent_before=True))

@@ -4,7 +4,7 @@ import pytest
 
 from django_backwave import JobState, operations
 from django_backwave.models import Job, Latch
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
 from tests.store.latches.support import FATAL, end, finish, many, one, start, states, sweep
 
@@ -79,7 +79,7 @@ def test_a_clean_up_waits_for_all_of_1500_parents():
 
 
 def test_no_child_is_free_between_two_slices(clock, monkeypatch):
-    monkeypatch.setattr(bulk, "SLICE", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     outsider = one()
     chain = [one(outsider, if_failed="run_anyway", tags=[TAG])]
     for _ in range(6):
@@ -110,7 +110,7 @@ def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock,
     for _ in range(30 * (shape == "chain")):
         last = one(last, queue_name="book")
     first.cancel()
-    sweeper, requeue, races = Sweeper(), bulk.actions.requeue, [None] * 3
+    sweeper, requeue, races = LatchSweeper(), bulk.actions.requeue, [None] * 3
     sweeper.sweep(using="default")
 
     def after_a_sweep(*args, **options):

@@ -11,7 +11,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Latch
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue.enqueue import insert_children
-from django_backwave.store.enqueue.unique.existing_jobs import lock_of_pending
+from django_backwave.store.enqueue.unique.existing_jobs import lock_keys_of_pending_jobs
 from django_backwave.store.maintenance import retention
 from tests import factories
 from tests.factories import NOW, WORKER, new_job, second_connection
@@ -133,7 +133,7 @@ def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
     parent = keyed()
 
     with second_connection() as other, transaction.atomic(using=other):
-        lock_of_pending([parent.id], using=other)
+        lock_keys_of_pending_jobs([parent.id], using=other)
         child = one(parent)
     assert Job.objects.get(pk=parent.id).latching is None
     finish(parent)
@@ -162,7 +162,7 @@ def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
 
 
 def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
-    monkeypatch.setattr(retention, "LOCK_WAIT", 60)
+    monkeypatch.setattr(retention, "LOCK_WAIT_SECONDS", 60)
     finish(parent := one())
     clock.advance(hours=1)
 

@@ -59,7 +59,7 @@ def lasting(tasks=None, **options):
 def changed(task, **options):
     """Return a task as another release defines it."""
     task = task.with_checked(**options)
-    return task.with_checked(limit=limits.completed(task))
+    return task.with_checked(limit=limits.normalize_limits(task))
 
 
 def statements(act):
@@ -75,13 +75,13 @@ def start(*args, **kwargs):
 @contextmanager
 def meanwhile(act):
     """Call something once, between a worker's reading of the gates and its start."""
-    acts, real = [act], LimitClaimer._start
+    acts, real = [act], LimitClaimer._start_jobs
 
     def interrupted(*args, **kwargs):
         if acts:
             acts.pop()()
         return real(*args, **kwargs)
 
-    with mock.patch.object(LimitClaimer, "_start", interrupted):
+    with mock.patch.object(LimitClaimer, "_start_jobs", interrupted):
         yield
     assert not acts

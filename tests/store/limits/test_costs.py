@@ -95,7 +95,7 @@ def test_a_start_in_ten_lanes_takes_no_more_statements_than_in_one():
 
 def test_a_claim_that_is_not_full_looks_for_no_further_due_jobs(monkeypatch):
     looked = []
-    monkeypatch.setattr(lanes, "sort_due", lambda queue, *_, **__: looked.append(queue) or ())
+    monkeypatch.setattr(lanes, "sort_due_into_lanes", lambda queue, *_, **__: looked.append(queue) or ())
     many(push.using(run_after=now()), "a" * 11)
 
     assert [(len(Hand().claim(10).moved_to_lanes), len(looked)) for _ in range(2)] == [(10, 1), (1, 1)]

@@ -9,7 +9,7 @@ from django_backwave import JobState, Limit, models, operations, why
 from django_backwave.client import registry
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.models import Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.testing import run_jobs
 from tests.client.keyed import Size
 from tests.factories import WORKER, after, report, send
@@ -240,7 +240,7 @@ def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
     many(daily, "aabb")
     hand = Hand([daily])
     running, late = hand.start(2)
-    hand.lanes.handed_back(release_unknown({running.key}, worker=WORKER, using="default", now=now()))
+    hand.lanes.refund_starts(release_unknown_leases({running.key}, worker=WORKER, using="default", now=now()))
 
     assert tenants(hand.start()) == tenants([late])
 

@@ -254,7 +254,7 @@ def test_a_job_that_needs_two_busy_limits_gets_its_turns(clock):
 
 
 def test_a_hung_holder_of_one_limit_does_not_keep_the_other_idle_for_ever(clock, monkeypatch):
-    monkeypatch.setattr(gate_rotation, "LONGEST_IDLE", 2)
+    monkeypatch.setattr(gate_rotation, "MAX_IDLE_SECONDS", 2)
     worker, takes = TwoBusyLimits(clock), {"a": 50, "b": 1, "ab": 1}
     worker.run(0.5, takes)
     many(worker.tasks["ab"], "x")
@@ -279,7 +279,7 @@ def test_one_queue_writes_its_turn_once(clock):
 def test_a_turn_from_a_clock_that_was_set_back_holds_nothing():
     single.enqueue()
     start(queue="other")
-    far = after(gate_rotation.LONGEST_KEPT + 1).timestamp() * 10**6
+    far = after(gate_rotation.MAX_RESERVED_SECONDS + 1).timestamp() * 10**6
     models.Limit.objects.filter(pk="single").update(turn="other", turn_until=far)
 
     assert len(start()) == 1

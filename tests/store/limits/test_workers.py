@@ -60,8 +60,8 @@ def test_a_drain_runs_all_that_the_places_let_through():
 def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
     text.enqueue()
     drain()
-    ahead = clock.after(clock.read("default"), 2 * 24 * 3600)
-    with clock.virtual(lambda _: ahead):
+    ahead = clock.add_seconds(clock.read("default"), 2 * 24 * 3600)
+    with clock.use_virtual_clock(lambda _: ahead):
         text.enqueue(), free.enqueue()
     Limit.objects.filter(pk="sms").update(spent_at=ahead, spent=1)
 
@@ -233,7 +233,7 @@ def test_nobody_reads_the_jobs_of_a_full_lane():
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("slow", "grows"), [(0, False), (10**6, True)])
 def test_an_old_snapshot_does_not_make_each_start_slower(monkeypatch, slow, grows):
-    monkeypatch.setattr(lane_rotation, "SLOW", slow)
+    monkeypatch.setattr(lane_rotation, "SLOW_START_SECONDS", slow)
     many(resize, "a" * 300)
     hand = Hand(monotonic=iter(n / 10**6 for n in range(10**6)).__next__)
     with second_connection() as other, transaction.atomic(using=other):

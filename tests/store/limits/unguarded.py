@@ -7,4 +7,4 @@ guarded = postgres._start_sql
 postgres._start_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace(
     "SELECT nth FROM lost", "SELECT 0"
 )
-portable._still_valid = lambda grants, using: list(grants)
+portable._lock_valid_grants = lambda grants, using: list(grants)

@@ -1,5 +1,5 @@
 """Importing this keeps a worker from claiming ahead, as with limited jobs."""
 
-from django_backwave.core.driver.prefetch import Prefetch
+from django_backwave.core.driver.prefetch import PrefetchEstimator
 
-Prefetch.room = property(lambda self: 0, lambda self, value: None)
+PrefetchEstimator.room = property(lambda self: 0, lambda self, value: None)

@@ -11,11 +11,11 @@ from django_backwave import Limit, job, models
 from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import FLUSH
 from django_backwave.core.driver.maintenance_timer import SWEEP
-from django_backwave.core.keys import Admission, Call
+from django_backwave.core.keys import Admission, OutboxCall
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.models import Consumer, Job, Worker
-from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store.database import clock
 from django_backwave.store.limits import gates
@@ -60,21 +60,21 @@ def heal(now=NOW):
 
 
 def at(instant):
-    return clock.virtual(lambda _: instant)
+    return clock.use_virtual_clock(lambda _: instant)
 
 
 def announce(name, now):
     values = {"host": "", "pid": 1, "queues": None, "names": [], "concurrency": 1, "version": ""}
-    heartbeat.announce(name=name, started_at=now, using="default", now=now, **values)
+    heartbeat.register_worker(name=name, started_at=now, using="default", now=now, **values)
 
 
 # Jobs.
 
 
 def test_a_sweep_makes_a_job_due_that_was_enqueued_without_a_delay():
-    late = ready(now=clock.after(clock.read("default"), 2 * DAY))
+    late = ready(now=clock.add_seconds(clock.read("default"), 2 * DAY))
 
-    chores().do(SWEEP)
+    chores().run_batch(SWEEP)
 
     assert row(late).due_at <= clock.read("default")
 
@@ -117,7 +117,7 @@ def test_an_instant_that_somebody_chose_stays():
 
 
 def test_the_walk_reaches_every_job_in_slices(monkeypatch):
-    monkeypatch.setattr(clock_rewind, "SLICE", 2)
+    monkeypatch.setattr(clock_rewind, "SCAN_BATCH_SIZE", 2)
     places = [{}, *({"state": JobState.WAITING, "lane": lane} for lane in ("crm/a", "crm/b"))]
     for queue in "ab":
         for _ in range(5):
@@ -139,7 +139,7 @@ def test_the_leases_of_a_dead_worker_run_once_more():
     usual, own = claimed(now=AHEAD), claimed(now=AHEAD, worker=STRANGER, lease_seconds=7.0)
     announce(WORKER, AHEAD)
     with at(AHEAD):
-        heartbeat.announce_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
+        heartbeat.register_consumer("c", queues=[], busy_for=None, unacked=0, using="default")
 
     assert [heal(), heal()] == [4, 0]
     assert [row(each).lease_expires_at for each in (usual, own)] == [after(LEASE), after(7)]
@@ -230,7 +230,7 @@ def test_a_wait_for_the_key_is_no_step_of_the_clock():
     enqueue(window=2.0, now=AHEAD)
     readings = iter([NOW])
 
-    with clock.virtual(lambda _: next(readings, AHEAD)):
+    with clock.use_virtual_clock(lambda _: next(readings, AHEAD)):
         assert enqueue(window=2.0, now=None) == [(RETURN, 1)]
     assert enqueue(window=2.0, now=AHEAD) == [(RETURN, 1)]
 
@@ -248,7 +248,7 @@ def test_a_schedules_window_does_not_count_from_a_future_occurrence():
 def test_an_enqueue_from_the_future_overtakes_none_in_an_outbox(through_outbox):
     def called(now):
         return with_intent(
-            keyed(on_conflict="replace"), call=Call(now, new_id(), now, now + timedelta(days=1))
+            keyed(on_conflict="replace"), call=OutboxCall(now, new_id(), now, now + timedelta(days=1))
         )
 
     enqueue(called(AHEAD) if through_outbox else keyed(), now=AHEAD)
@@ -262,7 +262,7 @@ def test_an_enqueue_from_the_future_overtakes_none_in_an_outbox(through_outbox):
 def test_the_doctor_notes_rows_from_the_future():
     def told(now):
         return next(
-            each for each in examine(known=[], using="default", now=now) if each.check == "future-rows"
+            each for each in run_all_checks(known=[], using="default", now=now) if each.check == "future-rows"
         )
 
     send(report(claimed(now=AHEAD)), now=AHEAD)
@@ -290,8 +290,8 @@ def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, eve
         if sweep == 100:
             seconds += 75 * (event == "an outage")
             ahead = {"a step ahead": 3600, "a step back": -10}.get(event, 0)
-        watch.saw(NOW + timedelta(seconds=seconds + ahead))
-        watch.rewind()
+        watch.record_database_time(NOW + timedelta(seconds=seconds + ahead))
+        watch.rewind_if_due()
         seconds += 4
 
     assert len(walked) == pytest.approx(walks, abs=walks // 10)

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import CUT_OFF_MESSAGE, SHUTDOWN_CAUSE, STEPS_SHUTDOWN_CAUSE
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import expire as expiring
@@ -263,7 +263,7 @@ def test_a_late_resend_after_the_sweep_is_stale(reclaim):
         reclaimed(job, worker=STRANGER)
 
     assert [attempt.worker for attempt in attempts(job)] == [WORKER]
-    assert send(report(job, sent_before=True)) == [Verdict.STALE]
+    assert send(report(job, sent_before=True)) == [SettleVerdict.STALE]
     assert outcomes(job) == [(1, "abandoned")]
 
 
@@ -272,7 +272,7 @@ def test_a_late_resend_after_a_cancelling_sweep_is_stale():
     job = lapsed(cancel_requested_at=NOW)
     expire()
 
-    assert send(report(job, sent_before=True)) == [Verdict.STALE]
+    assert send(report(job, sent_before=True)) == [SettleVerdict.STALE]
 
 
 def test_a_few_statements_a_lease(django_assert_max_num_queries):

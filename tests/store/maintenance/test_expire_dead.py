@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.maintenance import expire as expiring
@@ -29,7 +29,9 @@ committing = pytest.mark.django_db(transaction=True)
 
 
 def expire_dead(worker=WORKER, *, ordered=False, jitter=float, limit=100, now=NOW):
-    return expiring.expire_dead(worker, ordered=ordered, jitter=jitter, limit=limit, using="default", now=now)
+    return expiring.expire_dead_worker(
+        worker, ordered=ordered, jitter=jitter, limit=limit, using="default", now=now
+    )
 
 
 def test_a_live_lease_of_the_dead_is_abandoned():
@@ -101,7 +103,7 @@ def test_a_report_that_comes_after_it_is_refused():
     job = claimed()
     expire_dead()
 
-    assert send(report(job)) == [Verdict.STALE]
+    assert send(report(job)) == [SettleVerdict.STALE]
     assert row(job).job_state is JobState.READY
 
 

@@ -9,7 +9,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_backwave.core.actions import CancelResult, RequeueResult
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store import engines
@@ -154,7 +154,7 @@ def test_what_has_started_expires_no_more():
     job = claimed(expires=90.0)
 
     assert sweep(now=after(91)) == []
-    assert send(report(job), now=after(30)) == [Verdict.APPLIED]
+    assert send(report(job), now=after(30)) == [SettleVerdict.APPLIED]
     assert row(job).job_state is JobState.SUCCEEDED
 
 

@@ -15,14 +15,14 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import JobState, Resolution, job, operations
 from django_backwave.base import ids
 from django_backwave.client import discovery, registry
-from django_backwave.client.prepared import of_plain
+from django_backwave.client.prepared import wrap_plain_enqueue
 from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import GiveUp, InvalidJob, JobPruned
 from django_backwave.models import Job, Key, Log, Operation
 from django_backwave.store.enqueue.enqueue import insert_one
 from django_backwave.store.maintenance import keep_option, retention
 from django_backwave.testing import run_jobs
-from django_backwave.worker.database.outages import Failover
+from django_backwave.worker.database.outages import FailoverDetector
 from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.watched import Watched
 from tests.worker.support import runtime
@@ -46,7 +46,7 @@ def usual(context, *args):
 def _own_registry(clock):
     """No other test's worker may find a job with ``keep``."""
     discovery.discover_once()
-    clock.move_to(ids.made_at(ids.new_id()))  # some deadlines count from the ids
+    clock.move_to(ids.timestamp_of_id(ids.new_id()))  # some deadlines count from the ids
     with mock.patch.object(registry._registry, "_tasks", dict(registry._registry._tasks)):
         yield
 
@@ -196,7 +196,7 @@ def test_a_prepared_enqueue_makes_no_second_job(clock):
 def test_an_enqueue_whose_answer_was_lost_is_known_as_applied(clock):
     new = mail().prepare(SECRET)
     insert_one(new.job, using="default")
-    lost = of_plain(new.job, new.backend)
+    lost = wrap_plain_enqueue(new.job, new.backend)
     run_jobs()
     prune(clock, minutes=2)
 
@@ -207,11 +207,11 @@ def test_a_worker_does_not_take_it_for_a_lost_commit(clock):
     sent, log = mail().enqueue(SECRET), mock.Mock()
     run_jobs()
     prune(clock)
-    failover = Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
+    failover = FailoverDetector(worker="w", using="default", keep_done=None, keep_dead=None, log=log)
 
     for job_id, lines in ((UUID(sent.id), 0), (ids.new_id(), 1)):
         failover.recorded = AttemptKey(job_id, 1), float("inf")
-        failover._look_for_loss()
+        failover._check_for_lost_commits()
         assert log.call_count == lines
 
 
@@ -251,8 +251,8 @@ def test_an_earlier_enqueue_from_an_outbox_brings_back_no_old_work(clock, settin
 
 
 def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock, monkeypatch):
-    monkeypatch.setattr(retention, "WINDOW", 2)
-    monkeypatch.setattr(retention, "LOOKS", 1)
+    monkeypatch.setattr(retention, "WINDOW_SIZE", 2)
+    monkeypatch.setattr(retention, "MAX_WINDOWS", 1)
     made, history = pruner(), []
     for task, minutes in [(other(), 1)] * 4 + [(mail(), 60)] + [(other(), 1)] * 4 + [(mail(), 1)]:
         history.append(task.enqueue(SECRET).id)
@@ -268,7 +268,7 @@ def test_recent_jobs_go_at_once_from_a_long_history_and_older_ones_in_turn(clock
 
 
 def test_a_backlog_goes_slice_by_slice(clock, monkeypatch):
-    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     for later in (60, 1):
         for _ in range(7):
             mail().enqueue(SECRET)
@@ -284,11 +284,13 @@ def test_a_project_without_it_sends_no_statement_for_it(django_assert_num_querie
     other()
 
     with django_assert_num_queries(0):
-        assert not keep_option.Search().step(registry.keeps(), keep_done=None, using="default")
+        assert not keep_option.KeepOptionPruner().step(
+            registry.keep_seconds_by_name(), keep_done=None, using="default"
+        )
 
 
 def test_a_backlog_of_other_rows_does_not_repeat_the_search(clock):
-    search, keeps = keep_option.Search(), {"mail": 0.0}
+    search, keeps = keep_option.KeepOptionPruner(), {"mail": 0.0}
     search.step(keeps, keep_done=None, using="default")
     clock.advance(seconds=1)
 

@@ -12,9 +12,13 @@ from django.db.models.signals import post_delete, pre_delete
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.store.database import failpoint
-from django_backwave.store.database.locking import lock_wait
+from django_backwave.store.database.locking import limit_lock_wait
 from django_backwave.store.maintenance import retention
-from django_backwave.store.maintenance.retention import WORKER_SILENCE, prunable, prune_workers
+from django_backwave.store.maintenance.retention import (
+    WORKER_RETENTION_SECONDS,
+    count_prunable,
+    prune_workers,
+)
 from tests.app.models import Export, Invoice
 from tests.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
 from tests.store.races import locked, needs_row_locks
@@ -187,7 +191,7 @@ def test_a_locked_job_delays_no_prune():
 
 def test_silent_workers_are_forgotten():
     """The row of a worker goes after a day of silence; it holds no job, whatever it says."""
-    for name, silence in (("gone", WORKER_SILENCE + 1), ("there", WORKER_SILENCE)):
+    for name, silence in (("gone", WORKER_RETENTION_SECONDS + 1), ("there", WORKER_RETENTION_SECONDS)):
         Worker.objects.create(
             name=name, host="h", pid=1, started_at=NOW, names=[], concurrency=1, version="1",
             seen_at=after(-silence),
@@ -224,7 +228,7 @@ def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
         Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 100 + age).pk)
     gone = ended(JobState.SUCCEEDED, 101)
 
-    assert prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
+    assert count_prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
     with django_assert_max_num_queries(34):
         assert prune(limit=2) == 1
     assert gone.pk not in left()
@@ -232,7 +236,7 @@ def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
 
 def test_a_worker_goes_through_protected_jobs_bit_by_bit(monkeypatch):
     """There may be millions, and it claims nothing meanwhile; the next prune goes on from there."""
-    monkeypatch.setattr(retention, "WINDOW", 3)
+    monkeypatch.setattr(retention, "WINDOW_SIZE", 3)
     oldest, *_ = protecting = [
         Invoice.objects.create(job_id=ended(JobState.SUCCEEDED, 150 - number // 4).pk) for number in range(12)
     ]
@@ -257,7 +261,7 @@ def test_a_prune_does_not_wait_for_rows_of_other_apps():
 
     with second_connection() as other, transaction.atomic(using=other):
         Export.objects.using(other).select_for_update().get()
-        with transaction.atomic(), lock_wait(5, using="default"):  # or it might wait for ever
+        with transaction.atomic(), limit_lock_wait(5, using="default"):  # or it might wait for ever
             assert prune() == 1
 
     assert left() == {stuck.pk}
@@ -271,9 +275,11 @@ def test_a_prune_ends_where_much_is_locked(monkeypatch):
     needs_row_locks()
     for _ in range(5):
         Export.objects.create(job=ended(JobState.SUCCEEDED, 101))
-    tries, delete = [], retention._delete_these
-    monkeypatch.setattr(retention, "_delete_these", lambda *given: tries.append(given) or delete(*given))
-    monkeypatch.setattr(retention, "MOST_WAITS", 2, raising=False)
+    tries, delete = [], retention._delete_locked_jobs
+    monkeypatch.setattr(
+        retention, "_delete_locked_jobs", lambda *given: tries.append(given) or delete(*given)
+    )
+    monkeypatch.setattr(retention, "MAX_LOCK_TIMEOUTS", 2, raising=False)
 
     with second_connection() as other, transaction.atomic(using=other):
         list(Export.objects.using(other).select_for_update())
@@ -295,7 +301,7 @@ def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
 
 
 @committing
-@pytest.mark.parametrize(("times", "deleted"), [(1, 8), (retention.MOST_WAITS, 0)])
+@pytest.mark.parametrize(("times", "deleted"), [(1, 8), (retention.MAX_LOCK_TIMEOUTS, 0)])
 def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
     for _ in range(8):
         ended(JobState.SUCCEEDED, 101)
@@ -317,7 +323,7 @@ def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
 @committing
 def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch):
     """The table of an app that was removed, or that is not installed where the worker runs."""
-    monkeypatch.setattr(retention, "PART", 3)
+    monkeypatch.setattr(retention, "RETRY_BATCH_SIZE", 3)
     jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(8)]
     with removed_app(jobs[4]):
         assert prune() == 7
@@ -328,10 +334,12 @@ def test_a_foreign_key_that_django_does_not_know_keeps_its_job_alone(monkeypatch
 @committing
 def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch):
     """It tries each by itself, and claims and settles nothing meanwhile."""
-    monkeypatch.setattr(retention, "MOST_REFUSALS", 3, raising=False)
+    monkeypatch.setattr(retention, "MAX_REFUSALS", 3, raising=False)
     jobs = [ended(JobState.SUCCEEDED, 110 - number) for number in range(5)]
-    tries, delete = [], retention._delete_these
-    monkeypatch.setattr(retention, "_delete_these", lambda *given: tries.append(given) or delete(*given))
+    tries, delete = [], retention._delete_locked_jobs
+    monkeypatch.setattr(
+        retention, "_delete_locked_jobs", lambda *given: tries.append(given) or delete(*given)
+    )
     past = {}
 
     def go_on():
@@ -348,7 +356,7 @@ def test_a_worker_goes_bit_by_bit_through_jobs_that_such_a_key_holds(monkeypatch
 
 def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, heard):
     """The next prune looks behind this window, and comes back to it after all others."""
-    monkeypatch.setattr(retention, "WINDOW", 6)
+    monkeypatch.setattr(retention, "WINDOW_SIZE", 6)
     jobs = [ended(JobState.SUCCEEDED, 120 - number) for number in range(8)]
     kept = jobs[1]
 
@@ -364,7 +372,7 @@ def test_what_one_job_in_the_way_leaves_of_a_slice_goes_as_well(monkeypatch, hea
 
 def test_a_worker_does_not_try_each_of_many_jobs_that_others_keep(monkeypatch, heard):
     """RESTRICT is found out by trying, and it claims and settles nothing meanwhile."""
-    monkeypatch.setattr(retention, "MOST_REFUSALS", 3)
+    monkeypatch.setattr(retention, "MAX_REFUSALS", 3)
     for _ in range(5):
         ended(JobState.SUCCEEDED, 101)
     tried = []

@@ -88,11 +88,11 @@ def test_the_error_names_the_dependency_that_mends_it(migrate_with, start):
         migrate_with(ENQUEUE, [dependency])
 
         assert Job.objects.using(OLD).count() == 1
-        assert missing_tables._Explainer not in map(type, connections[OLD].execute_wrappers)
+        assert missing_tables._MissingTableExplainer not in map(type, connections[OLD].execute_wrappers)
 
 
 def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
-    missing_tables.explain(migrated="other")
+    missing_tables.start_explaining(migrated="other")
     try:
         with pytest.raises(DatabaseError) as raised, connections["default"].cursor() as cursor:
             cursor.execute("SELECT 1 FROM django_backwave_missing")

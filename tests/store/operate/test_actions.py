@@ -8,10 +8,10 @@ from django.db import transaction
 from django_backwave.base.ids import new_id
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.outcome import Released
-from django_backwave.core.protocol import Verdict
-from django_backwave.core.states import MOVES, REQUEUEABLE, TERMINAL, JobState
+from django_backwave.core.protocol import SettleVerdict
+from django_backwave.core.states import REQUEUEABLE, TERMINAL, TRANSITIONS, JobState
 from django_backwave.models import Action, Job
-from django_backwave.store.claim.release import release_unknown
+from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import actions
 from tests.factories import (
@@ -126,7 +126,7 @@ def test_operators_stay_within_the_legal_moves():
             job = ready(state=state)
             operation(job.pk)
             moved = JobState(row(job).state)
-            assert moved is state or moved in MOVES[state]
+            assert moved is state or moved in TRANSITIONS[state]
 
 
 def test_each_effect_is_recorded_under_the_operators_name():
@@ -165,7 +165,7 @@ def test_cancel_races_a_claim():
         assert ask(jobs.index(job)) == []
         assert (answer, len(taken)) in [(CANCELLED, 0), (ASKED, 1)]
         if taken:
-            assert send(report(taken[0], FAILED)) == [Verdict.CANCELLED]
+            assert send(report(taken[0], FAILED)) == [SettleVerdict.CANCELLED]
         assert row(job).state == JobState.CANCELLED
 
 
@@ -181,7 +181,7 @@ def test_cancel_races_an_outcome(outcome):
 
     told, verdicts = race(ROUNDS, lambda number: cancel(jobs[number].job_id)[0], end)
 
-    assert set(verdicts) <= {Verdict.APPLIED, Verdict.CANCELLED}
+    assert set(verdicts) <= {SettleVerdict.APPLIED, SettleVerdict.CANCELLED}
     for job, answer in zip(jobs, told, strict=True):
         succeeded = outcome == SUCCEEDED
         assert answer in ((FINISHED, ASKED) if succeeded else (CANCELLED, ASKED))
@@ -196,7 +196,7 @@ def test_cancel_races_a_hand_back():
     jobs = [claimed(worker=f"worker-{number}") for number in range(ROUNDS)]
 
     def hand_back(number):
-        return release_unknown([], worker=f"worker-{number}", using="default", now=NOW)
+        return release_unknown_leases([], worker=f"worker-{number}", using="default", now=NOW)
 
     told, _ = race(ROUNDS, lambda number: cancel(jobs[number].job_id)[0], hand_back)
 
@@ -260,7 +260,7 @@ def test_cancel_behind_an_open_return(first):
         if first == "sweep":
             assert expire(jitter=float, using=other, now=NOW)
         else:
-            assert release_unknown([], worker=WORKER, using=other, now=after(-1))
+            assert release_unknown_leases([], worker=WORKER, using=other, now=after(-1))
 
     assert behind(give_back, lambda: cancel(job.job_id)) == [CANCELLED]
     assert row(job).state == JobState.CANCELLED
@@ -273,11 +273,11 @@ def test_outcomes_pass_over_an_open_cancel():
     job = lapsed()
     with second_connection() as other, transaction.atomic(using=other):
         assert cancel(job.job_id, using=other) == [ASKED]
-        assert send(report(job, Released()), now=after(-1)) == [Verdict.LOCKED]
-        assert release_unknown([], worker=WORKER, using="default", now=after(-1)) == []
+        assert send(report(job, Released()), now=after(-1)) == [SettleVerdict.LOCKED]
+        assert release_unknown_leases([], worker=WORKER, using="default", now=after(-1)) == []
         assert expire(jitter=float, using="default", now=NOW) == []
 
-    assert send(report(job, Released()), now=after(-1)) == [Verdict.CANCELLED]
+    assert send(report(job, Released()), now=after(-1)) == [SettleVerdict.CANCELLED]
     assert row(job).state == JobState.CANCELLED
 
 
@@ -366,7 +366,7 @@ def test_a_cancelled_job_runs_again_after_requeue():
     again = reclaimed(job)
 
     assert again.attempt == 2
-    assert send(report(again)) == [Verdict.APPLIED]
+    assert send(report(again)) == [SettleVerdict.APPLIED]
     assert row(job).state == JobState.SUCCEEDED
 
 

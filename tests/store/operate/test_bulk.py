@@ -23,8 +23,8 @@ CANCELLED, ASKED, _ = CancelResult
 @pytest.fixture
 def small(monkeypatch):
     """Let a step change two jobs at most, and look at five."""
-    monkeypatch.setattr(bulk, "SLICE", 2)
-    monkeypatch.setattr(bulk, "WINDOW", 5)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
+    monkeypatch.setattr(bulk, "WINDOW_SIZE", 5)
 
 
 def steps(step, where, **options):
@@ -176,13 +176,13 @@ def test_counting_ends_at_its_bounds(monkeypatch):
         return counted.number, counted.exact
 
     assert count(MAIL) == (12, True)
-    monkeypatch.setattr(bulk, "WINDOW", 5)
+    monkeypatch.setattr(bulk, "WINDOW_SIZE", 5)
     assert count(MAIL) == (12, True)
-    monkeypatch.setattr(bulk, "MOST_COUNTED", 12)
+    monkeypatch.setattr(bulk, "MAX_COUNTED", 12)
     assert count(MAIL) == (12, True)
-    monkeypatch.setattr(bulk, "MOST_COUNTED", 11)
+    monkeypatch.setattr(bulk, "MAX_COUNTED", 11)
     assert count(MAIL) == (11, False)
-    monkeypatch.setattr(bulk, "MOST_WINDOWS", 2)
+    monkeypatch.setattr(bulk, "MAX_WINDOWS", 2)
     assert count(MAIL) == (7, False)
 
 
@@ -211,7 +211,7 @@ def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile()
         ready(queue="other" if 9 < n < 30 else "mail", state=states[n % 3], finished_at=after(-(n // 3)))
         for n in range(40)
     ]
-    met, before = [], bulk.requeue_start(using="default")
+    met, before = [], bulk.initial_requeue_bookmark(using="default")
 
     while before is not None:
         step = bulk.requeue_step(MAIL, before=before, using="default")

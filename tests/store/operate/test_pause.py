@@ -36,7 +36,7 @@ def claim(names, limit=9, start_after=(), queue="default", now=NOW):
 @pytest.fixture
 def small(monkeypatch):
     """Let a claim look at three jobs of each priority."""
-    monkeypatch.setattr(paused_names, "WINDOW", 3)
+    monkeypatch.setattr(paused_names, "WINDOW_SIZE", 3)
 
 
 def test_pause_and_resume_say_what_they_did_and_are_recorded_each_time():
@@ -50,7 +50,7 @@ def test_pause_and_resume_say_what_they_did_and_are_recorded_each_time():
     for call, kind, target, result in calls:
         assert call(kind, target, actor="7 anna", using="default", now=NOW) is result
 
-    assert pause.pauses(using="default") == ({*()}, {"mail"})
+    assert pause.read_pauses(using="default") == ({*()}, {"mail"})
     assert Pause.objects.values_list("kind", "target", "at", "actor").get() == ("name", "mail", NOW, "7 anna")
     told = Action.objects.order_by("pk").values_list(
         "actor", "verb", "job_id", "queue", "name", "result", "at"
@@ -69,7 +69,7 @@ def test_names_and_queues_are_told_apart_byte_for_byte():
         assert pause.pause(QUEUE, target, using="default") is PAUSED
         assert pause.pause(NAME, target * 2, using="default") is PAUSED
 
-    assert pause.pauses(using="default").queues == {"mail", "Mail", "mail ", "m" * 100}
+    assert pause.read_pauses(using="default").queues == {"mail", "Mail", "mail ", "m" * 100}
     assert pause.resume(QUEUE, "MAIL", using="default") is NOT_PAUSED
 
 
@@ -110,7 +110,7 @@ def test_a_pause_is_undone_with_its_transaction():
         pause.pause(QUEUE, "mail", using="default")
         raise ZeroDivisionError
 
-    assert pause.pauses(using="default") == (frozenset(), frozenset())
+    assert pause.read_pauses(using="default") == (frozenset(), frozenset())
     assert not Action.objects.exists()
 
 

@@ -241,7 +241,7 @@ def test_an_unfinished_generation_is_in_the_way_after_its_window_too():
 def test_the_newest_may_have_been_pruned():
     old = keyed()
     newest = keyed()
-    existing_jobs.remember_outcomes([newest.pk], using="default")
+    existing_jobs.record_final_states([newest.pk], using="default")
     newest.delete()
 
     [said] = again(old).values()

@@ -33,11 +33,11 @@ FILL = {
 }
 
 QUESTIONS = {
-    "listed": lambda: generations.listed("queue-3", "all", limit=21, using="default"),
-    "unfinished": lambda: generations.unfinished("queue-1", "own:1", using="default"),
-    "with key": lambda: generations.with_key("all", limit=1000, using="default"),
-    "with key and queue": lambda: generations.with_key("all", "queue-3", limit=1000, using="default"),
-    "queues of": lambda: generations.queues_of("all", using="default"),
+    "listed": lambda: generations.list_generations("queue-3", "all", limit=21, using="default"),
+    "unfinished": lambda: generations.newest_unfinished("queue-1", "own:1", using="default"),
+    "with key": lambda: generations.job_ids_with_key("all", limit=1000, using="default"),
+    "with key and queue": lambda: generations.job_ids_with_key("all", "queue-3", limit=1000, using="default"),
+    "queues of": lambda: generations.queues_with_key("all", using="default"),
 }
 
 #: A step that reads all jobs. PostgreSQL reads the other tables whole, for they are empty here.

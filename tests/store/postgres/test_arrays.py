@@ -42,30 +42,30 @@ def through(text: str, kind: str) -> list:
 class TestRoundTrip:
     @pytest.mark.parametrize("kind", ["text", "varchar"])
     def test_hostile_texts(self, kind):
-        assert through(arrays.texts([*HOSTILE, None, "last"]), kind) == [*HOSTILE, None, "last"]
+        assert through(arrays.strings([*HOSTILE, None, "last"]), kind) == [*HOSTILE, None, "last"]
 
     @pytest.mark.parametrize("value", HOSTILE[:-1], ids=ascii)
     def test_each_hostile_text_by_itself(self, value):
-        assert through(arrays.texts([value]), "text") == [value]
+        assert through(arrays.strings([value]), "text") == [value]
 
     @pytest.mark.parametrize(
-        "write", [arrays.texts, arrays.numbers, arrays.flags, arrays.instants, arrays.uuids]
+        "write", [arrays.strings, arrays.numbers, arrays.booleans, arrays.timestamps, arrays.uuids]
     )
     def test_nothing(self, write):
         kind = {
-            "texts": "text",
+            "strings": "text",
             "numbers": "int",
-            "flags": "bool",
-            "instants": "timestamptz",
+            "booleans": "bool",
+            "timestamps": "timestamptz",
             "uuids": "uuid",
         }
         assert through(write([]), kind[write.__name__]) == []
 
     def test_nothing_but_null(self):
         for write, kind in (
-            (arrays.texts, "text"),
+            (arrays.strings, "text"),
             (arrays.numbers, "float8"),
-            (arrays.instants, "timestamptz"),
+            (arrays.timestamps, "timestamptz"),
         ):
             assert through(write([None]), kind) == [None]
 
@@ -90,7 +90,7 @@ class TestRoundTrip:
         assert [each.hex() for each in back] == [each.hex() for each in values]
 
     def test_flags(self):
-        assert through(arrays.flags([True, False, True]), "bool") == [True, False, True]
+        assert through(arrays.booleans([True, False, True]), "bool") == [True, False, True]
 
     def test_instants_to_the_microsecond_from_any_zone(self):
         instants = [
@@ -102,7 +102,7 @@ class TestRoundTrip:
             datetime(9999, 12, 31, 23, 59, 59, 999_999, tzinfo=UTC),
             datetime(1, 1, 2, tzinfo=UTC),
         ]
-        assert through(arrays.instants(instants), "timestamptz") == instants
+        assert through(arrays.timestamps(instants), "timestamptz") == instants
 
     def test_uuids(self):
         ids = [UUID(int=0), UUID(int=1), UUID(int=2**128 - 1), *(new_id() for _ in range(9))]
@@ -116,7 +116,7 @@ class TestAnything(TestCase):
     @few
     @given(st.lists(st.none() | storable))
     def test_texts(self, values):
-        assert through(arrays.texts(values), "text") == values
+        assert through(arrays.strings(values), "text") == values
 
     @few
     @given(st.lists(st.none() | st.floats(allow_nan=False)))
@@ -131,17 +131,17 @@ FIRST = '"2026-03-01T00:00:00+00:00"'
 @pytest.mark.parametrize(
     ("text", "written"),
     [
-        (arrays.texts(["a", None, 'b"\\']), '{"a",NULL,"b\\"\\\\"}'),
-        (arrays.texts(['a"', 'a"']), '{"a\\"","a\\""}'),
-        (arrays.texts([None, None]), "{NULL,NULL}"),
-        (arrays.texts([]), "{}"),
+        (arrays.strings(["a", None, 'b"\\']), '{"a",NULL,"b\\"\\\\"}'),
+        (arrays.strings(['a"', 'a"']), '{"a\\"","a\\""}'),
+        (arrays.strings([None, None]), "{NULL,NULL}"),
+        (arrays.strings([]), "{}"),
         (arrays.numbers([1, None, 0.5]), "{1,NULL,0.5}"),
         (arrays.numbers([2, 2]), "{2,2}"),
         (arrays.numbers([0.0, -0.0]), "{0.0,-0.0}"),
-        (arrays.flags([True, False]), "{t,f}"),
+        (arrays.booleans([True, False]), "{t,f}"),
         (arrays.uuids([UUID(int=255)]), "{000000000000000000000000000000ff}"),
-        (arrays.instants([datetime(2026, 3, 1, tzinfo=UTC), None]), '{"2026-03-01T00:00:00+00:00",NULL}'),
-        (arrays.instants([None, *[datetime(2026, 3, 1, tzinfo=UTC)] * 2]), f"{{NULL,{FIRST},{FIRST}}}"),
+        (arrays.timestamps([datetime(2026, 3, 1, tzinfo=UTC), None]), '{"2026-03-01T00:00:00+00:00",NULL}'),
+        (arrays.timestamps([None, *[datetime(2026, 3, 1, tzinfo=UTC)] * 2]), f"{{NULL,{FIRST},{FIRST}}}"),
     ],
 )
 def test_what_is_written(text, written):

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.protocol import QueuePosition, Renewal, Verdict
+from django_backwave.core.protocol import QueuePosition, Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.store.claim.claim import claim as store_claim
 from django_backwave.store.claim.claim import scan
@@ -17,7 +17,7 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle.settle import settle_and_claim
-from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.sessions import configure_worker_connection
 from tests.factories import GRACE, WORKER, claim, ready, report, row, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
 
@@ -37,7 +37,7 @@ CROWD = f"""
 
 def owned(alias, **options):
     connections[alias].settings_dict["OPTIONS"] = {**connections[alias].settings_dict["OPTIONS"], **options}
-    own_connection(alias, lease=60)
+    configure_worker_connection(alias, lease=60)
     return alias
 
 
@@ -60,7 +60,7 @@ def turn(using, *jobs, **options):
     order = ClaimRequest("default", 10, 10, 60.0, **options)
     reports = [report(job) for job in jobs]
     verdicts, taken = settle_and_claim(reports, order, worker=WORKER, unroutable_grace=GRACE, using=using)
-    assert list(verdicts.values()) == [Verdict.APPLIED] * len(jobs)
+    assert list(verdicts.values()) == [SettleVerdict.APPLIED] * len(jobs)
     return taken.jobs
 
 

@@ -13,7 +13,7 @@ from django_backwave.models import Job, Worker
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.running import heartbeat
-from django_backwave.store.running.heartbeat import announce, withdraw
+from django_backwave.store.running.heartbeat import register_worker, unregister_worker
 from tests.factories import (
     LEASE,
     NOW,
@@ -209,7 +209,7 @@ def say_hello(*, name=WORKER, now=NOW, **changes):
         "concurrency": 4,
         "version": "0.1.0",
     }
-    announce(name=name, using="default", now=now, **values | changes)
+    register_worker(name=name, using="default", now=now, **values | changes)
 
 
 def test_announce_writes_one_row_and_keeps_it_fresh():
@@ -234,7 +234,7 @@ def test_withdraw_deletes_only_ones_own_row():
     """A worker that ends in order takes its row with it."""
     say_hello(), say_hello(name=STRANGER)
 
-    withdraw(WORKER, using="default")
-    withdraw(WORKER, using="default")
+    unregister_worker(WORKER, using="default")
+    unregister_worker(WORKER, using="default")
 
     assert [worker.name for worker in Worker.objects.all()] == [STRANGER]

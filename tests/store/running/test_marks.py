@@ -10,7 +10,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import marks
-from django_backwave.store.running.marks import Marked
+from django_backwave.store.running.marks import PriorMarkState
 from tests.factories import (
     LEASE,
     NOW,
@@ -30,11 +30,11 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def begin(job, name="charge", *, worker=WORKER, now=NOW):
-    return marks.begin(job.key, name, worker=worker, using="default", now=now)
+    return marks.begin_effect(job.key, name, worker=worker, using="default", now=now)
 
 
 def finish(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):
-    return marks.put(job.key, name, done=True, result=result, worker=worker, using="default", now=now)
+    return marks.write_mark(job.key, name, done=True, result=result, worker=worker, using="default", now=now)
 
 
 def stored():
@@ -51,7 +51,7 @@ def lose(job):
 def test_begun_and_done():
     job = claimed()
 
-    assert begin(job) == Marked(first=True)
+    assert begin(job) == PriorMarkState(first=True)
     assert stored() == [("charge", 1, NOW, None, None)]
     assert finish(job, now=after(2))
     assert stored() == [("charge", 1, NOW, after(2), "R-1")]
@@ -65,7 +65,7 @@ def test_the_next_attempt_learns_what_was_done():
 
     marked = begin(newer, worker=STRANGER, now=after(LEASE))
 
-    assert marked == Marked(first=False, done=True, result={"receipt": "R-1"})
+    assert marked == PriorMarkState(first=False, done=True, result={"receipt": "R-1"})
 
 
 def test_the_next_attempt_learns_what_was_only_begun():
@@ -73,7 +73,7 @@ def test_the_next_attempt_learns_what_was_only_begun():
     begin(job)
     newer = lose(job)
 
-    assert begin(newer, worker=STRANGER, now=after(LEASE)) == Marked(first=False)
+    assert begin(newer, worker=STRANGER, now=after(LEASE)) == PriorMarkState(first=False)
     assert finish(newer, worker=STRANGER, now=after(LEASE))
     assert stored() == [("charge", 2, NOW, after(LEASE), "R-1")]
 

@@ -11,15 +11,15 @@ from django.db import transaction
 from django_backwave.client.notes import Progress
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.core.outcome import Cancelled, Released, Snoozed, Succeeded
-from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Tag
-from django_backwave.store.common.tags import tagged
+from django_backwave.store.common.tags import find_jobs_by_tag
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.running import heartbeat
-from django_backwave.store.settle.atomic import CompletionState, LeaseGone, completing
+from django_backwave.store.settle.atomic import CompletionState, LeaseGone, atomic_job_transaction
 from tests.app.models import Entry
 from tests.factories import (
     FAILED,
@@ -86,7 +86,7 @@ def test_tags_come_with_a_success_that_beats_a_cancel_and_with_the_cancel():
 
     verdicts = send(report(won, tags=BOTH), report(lost, FAILED, tags=BOTH))
 
-    assert verdicts == [Verdict.APPLIED, Verdict.CANCELLED]
+    assert verdicts == [SettleVerdict.APPLIED, SettleVerdict.CANCELLED]
     assert tags(won) == tags(lost) == [VIP, CUSTOMER]
 
 
@@ -102,10 +102,10 @@ def test_what_a_stale_attempt_says_is_dropped(late):
     given = {name: late[name] for name in ("worker", "now") if name in late}
     stale = job._replace(attempt=late.get("attempt", 1))
 
-    assert send(report(stale, tags=BOTH, progress=said(3)), **given) == [Verdict.STALE]
+    assert send(report(stale, tags=BOTH, progress=said(3)), **given) == [SettleVerdict.STALE]
     assert contents() == before
     assert not Tag.objects.exists()
-    assert send(report(live, tags=BOTH)) == [Verdict.APPLIED]
+    assert send(report(live, tags=BOTH)) == [SettleVerdict.APPLIED]
 
 
 def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
@@ -116,7 +116,7 @@ def test_of_two_attempts_in_one_batch_only_the_live_one_tags():
 
     verdicts = send(report(job, FAILED, tags=(VIP,)), report(again, tags=(CUSTOMER,)), now=after(2))
 
-    assert verdicts[1] is Verdict.APPLIED
+    assert verdicts[1] is SettleVerdict.APPLIED
     assert tags(job) == [CUSTOMER]
 
 
@@ -126,7 +126,7 @@ def test_a_tag_that_the_job_has_already_stays_one():
     send(report(job, Snoozed(1), tags=BOTH))
     again = reclaimed(job, now=after(1))
 
-    assert send(report(again, tags=(*BOTH, ("n", "1"))), now=after(2)) == [Verdict.APPLIED]
+    assert send(report(again, tags=(*BOTH, ("n", "1"))), now=after(2)) == [SettleVerdict.APPLIED]
     assert tags(job) == [VIP, CUSTOMER, ("n", "1")]
 
 
@@ -137,8 +137,8 @@ def test_tags_compare_byte_for_byte():
     send(report(job, tags=words))
 
     assert tags(job) == sorted(words)
-    assert tagged("k", "A", limit=9, using="default") == [job.job_id]
-    assert tagged("k", "Ä", limit=9, using="default") == []
+    assert find_jobs_by_tag("k", "A", limit=9, using="default") == [job.job_id]
+    assert find_jobs_by_tag("k", "Ä", limit=9, using="default") == []
 
 
 def test_an_outcome_that_the_database_refuses_keeps_its_tags():
@@ -154,7 +154,7 @@ def test_a_leftover_history_row_costs_the_tags_and_keeps_no_job_running():
     job = claimed()
     Attempt.objects.create(job_id=job.job_id, number=1, worker="hand", finished_at=NOW, outcome="failed")
 
-    assert send(report(job, tags=BOTH, progress=said(1))) == [Verdict.REFUSED]
+    assert send(report(job, tags=BOTH, progress=said(1))) == [SettleVerdict.REFUSED]
     assert (tags(job), progress(job)) == ([], None)
 
 
@@ -163,7 +163,7 @@ def test_a_report_sent_again_tags_nothing_twice():
     send(report(job, tags=BOTH))
     before = contents()
 
-    assert send(report(job, tags=(*BOTH, ("n", "2")), sent_before=True)) == [Verdict.APPLIED]
+    assert send(report(job, tags=(*BOTH, ("n", "2")), sent_before=True)) == [SettleVerdict.APPLIED]
     assert contents() == before
     assert tags(job) == [VIP, CUSTOMER]
 
@@ -193,8 +193,8 @@ def test_tags_of_many_new_jobs():
 
     insert_many(jobs, using="default", now=NOW)
     assert [tags(job) for job in jobs] == [[VIP, CUSTOMER], [], [VIP]]
-    assert tagged(*VIP, limit=9, using="default") == [jobs[2].id, jobs[0].id]
-    assert tagged(*VIP, limit=1, using="default") == [jobs[2].id]
+    assert find_jobs_by_tag(*VIP, limit=9, using="default") == [jobs[2].id, jobs[0].id]
+    assert find_jobs_by_tag(*VIP, limit=1, using="default") == [jobs[2].id]
 
 
 @committing
@@ -209,7 +209,7 @@ def test_a_job_and_its_tags_are_rolled_back_together():
 
 
 def complete(job, worker=WORKER, now=NOW):
-    with completing(
+    with atomic_job_transaction(
         CompletionState(),
         job,
         worker=worker,
@@ -248,8 +248,8 @@ def test_two_settles_race_for_one_attempt():
         return lambda number: send_until_answered(report(jobs[number], tags=(("by", word),)))
 
     for job, one, two in zip(jobs, *race(len(jobs), end("one"), end("two")), strict=True):
-        assert {one, two} == {Verdict.APPLIED, Verdict.STALE}
-        assert tags(job) == [("by", "one" if one is Verdict.APPLIED else "two")]
+        assert {one, two} == {SettleVerdict.APPLIED, SettleVerdict.STALE}
+        assert tags(job) == [("by", "one" if one is SettleVerdict.APPLIED else "two")]
 
 
 # Progress.
@@ -357,6 +357,6 @@ def test_a_verdict_tells_of_a_cancel_that_the_worker_had_not_heard_of():
 
     verdicts = send(report(jobs[0], FAILED), report(jobs[1]), report(jobs[2], FAILED))
 
-    assert verdicts == [Verdict.CANCELLED, Verdict.APPLIED, Verdict.APPLIED]
+    assert verdicts == [SettleVerdict.CANCELLED, SettleVerdict.APPLIED, SettleVerdict.APPLIED]
     states = [row(job).job_state for job in jobs]
     assert states == [JobState.CANCELLED, JobState.SUCCEEDED, JobState.READY]

@@ -19,7 +19,7 @@ from django.db import (
 )
 
 from django_backwave.core.outcome import InDoubt, Succeeded
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Attempt, Job, Lease
@@ -29,7 +29,13 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.store.settle import atomic
-from django_backwave.store.settle.atomic import GAP, CompletionState, DatabaseBusy, LeaseGone, completing
+from django_backwave.store.settle.atomic import (
+    MAX_GAP_SECONDS,
+    CompletionState,
+    DatabaseBusy,
+    LeaseGone,
+    atomic_job_transaction,
+)
 from tests.app.models import Entry
 from tests.factories import (
     ERROR,
@@ -57,7 +63,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.first]
 def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
     """Run an atomic job that writes an entry, and return its gate."""
     gate = gate or CompletionState()
-    with completing(
+    with atomic_job_transaction(
         gate,
         job,
         worker=worker,
@@ -133,7 +139,7 @@ class TestOnPostgres:
     def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
         """A pooler hands out a session in which another client has prepared it."""
         complete(claimed())
-        del plan_cache._names[connection.connection]
+        del plan_cache._prepared_names[connection.connection]
 
         complete(job := claimed())
 
@@ -184,7 +190,7 @@ def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
 
     def ends():
         with second_connection() as other:
-            Job.objects.using(other).update(lease_expires_at=clock.instant(other))
+            Job.objects.using(other).update(lease_expires_at=clock.current_time(other))
 
     refused(job, LeaseGone, ends, now=None)
 
@@ -311,7 +317,7 @@ def test_the_completion_waits_for_a_lock_that_changes_nothing():
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
-    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
     if connection.vendor == "mysql":
         with connection.cursor() as cursor:
             cursor.execute("SET SESSION innodb_lock_wait_timeout = 1")
@@ -364,7 +370,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
     """Also on MySQL, which might walk an index over all running jobs and lock them."""
     others = [claimed() for _ in range(3)]
     job = claimed()
-    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT_MILLISECONDS", 200)
 
     with locked(*others):
         complete(job)
@@ -407,7 +413,9 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
 
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_step_does_not_begin_under_another_workers_lease():
-    step = atomic.stepping(claimed(now=None), lambda _: True, worker=STRANGER, using="default", waits=bool)
+    step = atomic.atomic_step_transaction(
+        claimed(now=None), lambda _: True, worker=STRANGER, using="default", waits=bool
+    )
 
     with pytest.raises(LeaseGone), step:
         pytest.fail("The step has begun.")
@@ -431,7 +439,12 @@ def test_a_lease_that_ran_out_within_is_still_ours():
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("took", "later", "pause"),
-    [(0.01, 0.0, 0.01), (9.0, 0.0, GAP), (9.0, 0.05, GAP - 0.05), (0.0, -90.0, GAP)],
+    [
+        (0.01, 0.0, 0.01),
+        (9.0, 0.0, MAX_GAP_SECONDS),
+        (9.0, 0.05, MAX_GAP_SECONDS - 0.05),
+        (0.0, -90.0, MAX_GAP_SECONDS),
+    ],
 )
 def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, took, later, pause):
     """Who waits for the lock elsewhere looks only now and then, and would find it taken each time."""
@@ -594,7 +607,7 @@ def test_a_deferred_constraint_fails_the_attempt_and_says_why():
 
     assert contents() == before
     assert gate.written is (connection.vendor == "sqlite"), "there alone it is COMMIT that refuses"
-    assert send(report(job, InDoubt(ERROR))) == [Verdict.APPLIED]
+    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
     assert outcomes(job) == [(1, "failed")]
     assert "constraint" in str(caught.value).lower()
 
@@ -611,7 +624,7 @@ def test_an_error_after_the_commit_changes_nothing():
 
     assert gate.written
     assert row(job).job_state is JobState.SUCCEEDED
-    assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]
+    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
     assert outcomes(job) == [(1, "succeeded")]
     assert Entry.objects.count() == 1
 
@@ -622,7 +635,7 @@ def test_an_error_after_the_commit_changes_nothing():
 def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():
     job = claimed()
 
-    assert send(report(job, InDoubt(ERROR))) == [Verdict.APPLIED]
+    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.APPLIED]
 
     assert (row(job).job_state, row(job).failures) == (JobState.READY, 1)
     assert outcomes(job) == [(1, "failed")]
@@ -633,7 +646,7 @@ def test_a_doubt_about_a_commit_that_landed_is_settled_by_the_history():
     complete(job)
     before = contents()
 
-    assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]
+    assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]
 
     assert contents() == before
 
@@ -643,7 +656,7 @@ def test_a_doubt_about_a_commit_that_was_swept_is_stale():
     expire(jitter=lambda: 0.0, using="default", now=after(LEASE))
     before = contents()
 
-    assert send(report(job, InDoubt(ERROR)), now=after(LEASE)) == [Verdict.STALE]
+    assert send(report(job, InDoubt(ERROR)), now=after(LEASE)) == [SettleVerdict.STALE]
 
     assert contents() == before
 
@@ -655,7 +668,7 @@ def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
     with second_connection() as other:
         with transaction.atomic(using=other):
             list(type(row(job)).objects.using(other).filter(pk=job.job_id).select_for_update())
-            assert send(report(job, InDoubt(ERROR))) == [Verdict.LOCKED]
+            assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LOCKED]
             Attempt.objects.using(other).create(
                 job_id=job.job_id,
                 number=job.attempt,
@@ -663,4 +676,4 @@ def test_a_doubt_waits_for_a_commit_that_is_still_under_way():
                 outcome="succeeded",
                 finished_at=NOW,
             )
-        assert send(report(job, InDoubt(ERROR))) == [Verdict.LANDED]
+        assert send(report(job, InDoubt(ERROR))) == [SettleVerdict.LANDED]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.db import DatabaseError, connection, transaction
 
-from django_backwave.core.bounds import KEPT_ATTEMPTS, LONGEST
+from django_backwave.core.bounds import KEPT_ATTEMPTS, MAX_SECONDS
 from django_backwave.core.outcome import (
     SHUTDOWN_CAUSE,
     Cancelled,
@@ -22,7 +22,7 @@ from django_backwave.core.outcome import (
     Succeeded,
     Unroutable,
 )
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.database.locking import is_postgres
@@ -53,9 +53,9 @@ pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 KEPT = None  # of the due time: it stays as it was
-APPLIED, STALE, LOCKED = Verdict.APPLIED, Verdict.STALE, Verdict.LOCKED
-REFUSED = Verdict.REFUSED
-CANCELLED = Verdict.CANCELLED
+APPLIED, STALE, LOCKED = SettleVerdict.APPLIED, SettleVerdict.STALE, SettleVerdict.LOCKED
+REFUSED = SettleVerdict.REFUSED
+CANCELLED = SettleVerdict.CANCELLED
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -307,7 +307,7 @@ def test_a_due_time_beyond_all_bounds_is_the_latest_there_is():
     job = claimed()
 
     assert send(report(job, Snoozed(1e300))) == [APPLIED]
-    assert row(job).due_at == after(LONGEST)
+    assert row(job).due_at == after(MAX_SECONDS)
 
 
 def fails(message):

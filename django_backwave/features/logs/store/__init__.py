@@ -13,15 +13,15 @@ from django.db.models import Exists, OuterRef
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.models import Job, Log
-from django_backwave.store.database.errors import refuses_data
+from django_backwave.store.database.errors import is_data_rejected
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.latches.sweep import Pager
 
 #: The rows in one statement. This many full logs fit into one MariaDB packet.
-BATCH = 50
+WRITE_BATCH_SIZE = 50
 
 #: The logs that one prune checks.
-SLICE = 500
+PRUNE_BATCH_SIZE = 500
 
 
 def write(rows: Sequence[Log], *, using: str) -> None:
@@ -29,7 +29,7 @@ def write(rows: Sequence[Log], *, using: str) -> None:
     try:
         upsert(Log, rows, ["text"], using=using)
     except (DatabaseError, UnicodeError) as error:
-        if isinstance(error, DatabaseError) and not refuses_data(error):
+        if isinstance(error, DatabaseError) and not is_data_rejected(error):
             raise
         for row in rows:  # the database's encoding lacks a character, which would block all logs
             row.text = row.text.encode("ascii", "backslashreplace").decode()
@@ -42,29 +42,29 @@ def write(rows: Sequence[Log], *, using: str) -> None:
 
 def remove(ids: Collection[UUID], *, using: str) -> None:
     """Delete logs by their ids."""
-    for some in batched(ids, SLICE):
+    for some in batched(ids, PRUNE_BATCH_SIZE):
         Log.objects.using(using).filter(pk__in=some).delete()
 
 
-def _with_job(using: str) -> Any:
+def _annotate_has_job(using: str) -> Any:
     return Log.objects.using(using).annotate(has_job=Exists(Job.objects.filter(pk=OuterRef("job_id"))))
 
 
-def among_oldest_without_job(most: int, *, using: str) -> int:
+def count_orphans_among_oldest(most: int, *, using: str) -> int:
     """Count how many of the ``most`` oldest logs have no job, because an older release has pruned it."""
-    return list(_with_job(using).order_by("pk").values_list("has_job", flat=True)[:most]).count(False)
+    return list(_annotate_has_job(using).order_by("pk").values_list("has_job", flat=True)[:most]).count(False)
 
 
-def prune_slice(pager: Pager, *, using: str) -> int:
+def prune_batch(pager: Pager, *, using: str) -> int:
     """Delete the logs without a job from the next batch of logs, and return how many."""
-    found = pager.next(_with_job(using).only("pk").readable(), "has_job")
+    found = pager.next(_annotate_has_job(using).only("pk").readable(), "has_job")
     remove(orphans := [pk for pk, has_job in found.items() if not has_job], using=using)
     return len(orphans)
 
 
 def prune(*, using: str) -> None:
     """Delete all logs without a job."""
-    pager = Pager(SLICE)
-    prune_slice(pager, using=using)
+    pager = Pager(PRUNE_BATCH_SIZE)
+    prune_batch(pager, using=using)
     while pager.last_id is not None:
-        prune_slice(pager, using=using)
+        prune_batch(pager, using=using)

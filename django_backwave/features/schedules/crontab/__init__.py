@@ -9,42 +9,42 @@ from zoneinfo import ZoneInfo
 from django.conf import settings
 
 from django_backwave import mistakes
-from django_backwave.core.bounds import LONGEST, RULE_LENGTH
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.bounds import MAX_SECONDS, RULE_LENGTH
+from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab.parse import long_steps, plain_fields
-from django_backwave.features.schedules.crontab.rules import UNITS, Cron, Every
-from django_backwave.features.schedules.crontab.zones import zone_names, zone_of
+from django_backwave.features.schedules.crontab.parse import find_oversized_steps, normalize_crontab
+from django_backwave.features.schedules.crontab.rules import UNIT_SECONDS, CronRule, IntervalRule
+from django_backwave.features.schedules.crontab.zones import find_zone, zone_names
 from django_backwave.features.schedules.decide import ScheduleRule
 
 __all__ = [
-    "Cron",
-    "Doubt",
-    "Every",
-    "doubts",
-    "rule_of",
-    "stored_rule",
-    "typed_rule",
+    "CronRule",
+    "IntervalRule",
+    "RuleWarning",
+    "find_zone",
+    "parse_form_rule",
+    "parse_rule",
+    "parse_stored_rule",
+    "rule_warnings",
     "zone_names",
-    "zone_of",
 ]
 
 _INTERVAL = re.compile(r"every (\d{1,10}(?:\.\d+)?)? ?(s|sec|second|min|minute|h|hour|d|day)s?")
 
 
-class Doubt(NamedTuple):
+class RuleWarning(NamedTuple):
     """A warning about a part of a rule that is valid, but probably not what its author meant."""
 
     text: str
     advice: str
 
 
-def rule_of(when: object, tz: object = None, *, name: str | None = None) -> ScheduleRule:
+def parse_rule(when: object, tz: object = None, *, name: str | None = None) -> ScheduleRule:
     """Parse a rule given in code. The schedule's ``name`` determines ``H``. Raises InvalidSchedule."""
     if isinstance(when, str):
         if tz is None:
-            _warn_of_celerys_zone(name or "")
-        return _cron(when, zone_of(settings.TIME_ZONE if tz is None else tz), name)
+            _warn_if_celery_zone_differs(name or "")
+        return _make_cron_rule(when, find_zone(settings.TIME_ZONE if tz is None else tz), name)
     if not isinstance(when, timedelta):
         raise InvalidSchedule(
             f'The time must be five crontab fields, such as "0 7 * * *", or a timedelta, got {when!r:.80}. '
@@ -52,10 +52,10 @@ def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Sche
         )
     if tz is not None:
         raise InvalidSchedule("A timedelta counts in UTC, so it takes no tz. Leave it out, or use a crontab.")
-    return _every(when.total_seconds())
+    return _make_interval_rule(when.total_seconds())
 
 
-def _warn_of_celerys_zone(name: str) -> None:
+def _warn_if_celery_zone_differs(name: str) -> None:
     """Warn if Celery has another zone: a crontab copied from ``beat_schedule`` would fire at another hour."""
     celery_zone = getattr(settings, "CELERY_TIMEZONE", None)
     if celery_zone and str(celery_zone) != settings.TIME_ZONE:
@@ -66,39 +66,41 @@ def _warn_of_celerys_zone(name: str) -> None:
         mistakes.log("two_time_zones", name, text)
 
 
-def typed_rule(when: str, tz: object, *, name: str) -> ScheduleRule:
+def parse_form_rule(when: str, tz: object, *, name: str) -> ScheduleRule:
     """Parse a rule typed into a form. It may also be an interval such as "every 2 h", which has no zone."""
-    text = " ".join(cleaned(when[:RULE_LENGTH]).lower().split())
+    text = " ".join(clean_input(when[:RULE_LENGTH]).lower().split())
     if not text.startswith("every"):
-        return rule_of(when, tz, name=name)
+        return parse_rule(when, tz, name=name)
     if not (interval := _INTERVAL.fullmatch(text)):
         raise InvalidSchedule(
             f"{when!r:.80} is no interval. Write one in seconds, minutes, hours or days, such as "
             "every 90 minutes. For 7:00 every day write 0 7 * * *"
         )
-    unit = next(unit for unit in UNITS if unit.startswith(interval[2]))
-    return _every(float(interval[1] or 1) * UNITS[unit])
+    unit = next(unit for unit in UNIT_SECONDS if unit.startswith(interval[2]))
+    return _make_interval_rule(float(interval[1] or 1) * UNIT_SECONDS[unit])
 
 
-def stored_rule(text: str) -> ScheduleRule:
+def parse_stored_rule(text: str) -> ScheduleRule:
     """Parse the ``text`` of a rule, as a row stores it. Raises InvalidSchedule."""
     if interval := re.fullmatch(r"every (\d{1,10}(?:\.\d+)?) s", text):
-        return _every(float(interval[1]))
+        return _make_interval_rule(float(interval[1]))
     fields, _, zone = text.rpartition(" ")
-    return rule_of(fields, zone)
+    return parse_rule(fields, zone)
 
 
-def doubts(rule: ScheduleRule) -> list[Doubt]:
+def rule_warnings(rule: ScheduleRule) -> list[RuleWarning]:
     """Return the warnings for a rule. They can't be errors, because earlier releases accepted such rules."""
-    return [Doubt(*each) for each in long_steps(rule.when)] if isinstance(rule, Cron) else []
+    return (
+        [RuleWarning(*each) for each in find_oversized_steps(rule.when)] if isinstance(rule, CronRule) else []
+    )
 
 
-def _every(seconds: float) -> Every:
-    if not 1 <= seconds <= LONGEST:
-        raise InvalidSchedule(f"An interval must be 1 to {LONGEST:,} seconds, got {seconds:g}.")
-    return Every(timedelta(seconds=seconds))
+def _make_interval_rule(seconds: float) -> IntervalRule:
+    if not 1 <= seconds <= MAX_SECONDS:
+        raise InvalidSchedule(f"An interval must be 1 to {MAX_SECONDS:,} seconds, got {seconds:g}.")
+    return IntervalRule(timedelta(seconds=seconds))
 
 
 @lru_cache(maxsize=4096)
-def _cron(typed: str, zone: ZoneInfo, name: str | None) -> Cron:
-    return Cron(plain_fields(typed, name), zone)
+def _make_cron_rule(typed: str, zone: ZoneInfo, name: str | None) -> CronRule:
+    return CronRule(normalize_crontab(typed, name), zone)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from cronsim import CronSim, CronSimError
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.describe import MONTHS, WEEKDAYS
 from django_backwave.features.schedules.crontab.zones import zone_names
@@ -37,7 +37,7 @@ _WEEKDAY = _Field("day of week", "0 to 7, or sun to sat", "days", range(7), WEEK
 _FIELDS = (_MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY)
 
 #: ``H`` chooses only among the days that every month has.
-_SURE_DAYS = range(1, 29)
+_DAYS_IN_EVERY_MONTH = range(1, 29)
 
 _SHORTHANDS = {
     "@hourly": "0 * * * *",
@@ -52,24 +52,24 @@ _SHORTHANDS = {
 _LONG_NAME = re.compile("|".join(MONTHS + WEEKDAYS).lower())
 _SHORT_NAME = "|".join(word[:3] for word in MONTHS + WEEKDAYS).lower()
 _RANGE = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9]\d*))?", re.ASCII)
-_SPREAD = re.compile(r"h(?:\((?P<first>\w+)-(?P<last>\w+)\))?(?:/(?P<step>0*[1-9]\d*))?", re.ASCII)
+_HASHED_TERM = re.compile(r"h(?:\((?P<first>\w+)-(?P<last>\w+)\))?(?:/(?P<step>0*[1-9]\d*))?", re.ASCII)
 
 
-def plain_fields(typed: str, name: str | None) -> str:
+def normalize_crontab(typed: str, name: str | None) -> str:
     """Return a line as five plain fields. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
     plain = []
-    for place, (field, text) in enumerate(zip(_FIELDS, _split(typed), strict=True)):
-        plain.append(",".join(_plain_term(term, field, name) for term in text.split(",")))
-        if not _comes(["*"] * place + [plain[place]] + ["*"] * (4 - place)):
+    for place, (field, text) in enumerate(zip(_FIELDS, _split_fields(typed), strict=True)):
+        plain.append(",".join(_expand_term(term, field, name) for term in text.split(",")))
+        if not _has_occurrence(["*"] * place + [plain[place]] + ["*"] * (4 - place)):
             raise InvalidSchedule(
                 f"The {field.name} in {typed!r} is {text!r}, and must be {field.allowed}. You can also write "
                 "*, a list (1,3), a range (1-5), a step (*/2), H or H(1-5)."
             )
         # Earlier releases accepted an oversized step in the other fields, so there it only gets a warning.
         if field in (_MINUTE, _HOUR) or plain[place] != text:
-            for problem in _long_step(text, field):
+            for problem in _describe_oversized_step(text, field):
                 raise InvalidSchedule(" ".join(problem))
-    if not _comes(plain):
+    if not _has_occurrence(plain):
         raise InvalidSchedule(f"There is no such date: {typed!r}. For the last day of a month write L.")
     if len(line := " ".join(plain)) > RULE_LENGTH:
         raise InvalidSchedule(
@@ -78,25 +78,25 @@ def plain_fields(typed: str, name: str | None) -> str:
     return line
 
 
-def long_steps(fields: str) -> Iterator[tuple[str, str]]:
+def find_oversized_steps(fields: str) -> Iterator[tuple[str, str]]:
     """Yield a description and advice for each step that is larger than its field's range."""
     for field, text in zip(_FIELDS, fields.split(), strict=True):
-        yield from _long_step(text, field)
+        yield from _describe_oversized_step(text, field)
 
 
-def parsed(fields: str) -> CronSim:
+def to_cronsim(fields: str) -> CronSim:
     """Return a ``CronSim`` for plain fields."""
     return CronSim(fields, datetime(2000, 1, 1))
 
 
-def _comes(fields: list[str]) -> bool:
+def _has_occurrence(fields: list[str]) -> bool:
     try:
-        return next(parsed(" ".join(fields)), None) is not None
+        return next(to_cronsim(" ".join(fields)), None) is not None
     except CronSimError:
         return False
 
 
-def _long_step(text: str, field: _Field) -> Iterator[tuple[str, str]]:
+def _describe_oversized_step(text: str, field: _Field) -> Iterator[tuple[str, str]]:
     # "*/90" looks like every 90 minutes, and would mean every hour.
     step, most = max(map(int, re.findall(r"/(\d+)", text)), default=1), len(field.values)
     if step > most:
@@ -110,18 +110,18 @@ def _long_step(text: str, field: _Field) -> Iterator[tuple[str, str]]:
         )
 
 
-def _split(typed: str) -> list[str]:
+def _split_fields(typed: str) -> list[str]:
     """Return the five fields. cronsim would read the first of six as seconds."""
     if len(typed) > RULE_LENGTH:
         raise InvalidSchedule(f"A time may have {RULE_LENGTH} characters, got {len(typed):,}. Use ranges.")
-    words = re.sub(r"\s*,\s*", ",", cleaned(typed)).split()
+    words = re.sub(r"\s*,\s*", ",", clean_input(typed)).split()
     text = " ".join(words).lower()
     if time := re.fullmatch(r"([01]?\d|2[0-3])[:.]([0-5]\d)", text):
         raise InvalidSchedule(f"Write {typed!r} as minute and hour: {int(time[2])} {int(time[1])} * * *")
     if text.startswith("@") and words[0].lower() not in _SHORTHANDS:
         raise InvalidSchedule(f"There is no shorthand {typed!r}. There are: {', '.join(_SHORTHANDS)}.")
-    _refuse_additions(typed, words)
-    fields = _shortened(_SHORTHANDS.get(text, text)).split()
+    _reject_zone_or_command(typed, words)
+    fields = _abbreviate_names(_SHORTHANDS.get(text, text)).split()
     if len(fields) != len(_FIELDS):
         advice = "For 7:00 every day write 0 7 * * *"
         if text.startswith("every"):
@@ -136,17 +136,17 @@ def _split(typed: str) -> list[str]:
     return fields
 
 
-def _shortened(text: str) -> str:
+def _abbreviate_names(text: str) -> str:
     return _LONG_NAME.sub(lambda name: name[0][:3], text.lower())
 
 
-def _is_like_a_field(word: str) -> bool:
+def _looks_like_field(word: str) -> bool:
     return not word.startswith("#") and bool(
-        re.fullmatch(rf"(?:[\d*?,/#()hlw-]|{_SHORT_NAME})+", _shortened(word))
+        re.fullmatch(rf"(?:[\d*?,/#()hlw-]|{_SHORT_NAME})+", _abbreviate_names(word))
     )
 
 
-def _refuse_additions(typed: str, words: list[str]) -> None:
+def _reject_zone_or_command(typed: str, words: list[str]) -> None:
     """Raise InvalidSchedule if a zone or a command was pasted together with the time."""
     if not words:
         return
@@ -154,7 +154,7 @@ def _refuse_additions(typed: str, words: list[str]) -> None:
         time, zone = words[1:], setting[1]
     else:
         shorthand = words[0].startswith("@")
-        time = words[:1] if shorthand else list(takewhile(_is_like_a_field, words))
+        time = words[:1] if shorthand else list(takewhile(_looks_like_field, words))
         rest = words[len(time) :]
         if not rest or not (shorthand or len(time) == len(_FIELDS)):
             return
@@ -170,48 +170,50 @@ def _refuse_additions(typed: str, words: list[str]) -> None:
     )
 
 
-def _plain_term(term: str, field: _Field, name: str | None) -> str:
+def _expand_term(term: str, field: _Field, name: str | None) -> str:
     """Expand ``H`` or a range that wraps. Return any other term unchanged, even an invalid one."""
-    if not (found := _SPREAD.fullmatch(term) or _RANGE.fullmatch(term)):
+    if not (found := _HASHED_TERM.fullmatch(term) or _RANGE.fullmatch(term)):
         return term
-    step, values = int(found["step"] or 1), list(_SURE_DAYS if field is _DAY else field.values)
+    step, values = int(found["step"] or 1), list(_DAYS_IN_EVERY_MONTH if field is _DAY else field.values)
     if found["first"]:
-        first, last = _number(found["first"], field), _number(found["last"], field)
+        first, last = _parse_value(found["first"], field), _parse_value(found["last"], field)
         if first is None or last is None or (found.re is _RANGE and first <= last):
             return term
-        values = _between(first, last, field)
+        values = _values_in_range(first, last, field)
     if found.re is _RANGE:
-        return _written(values[::step], step, field)
-    if field is _DAY and max(values) not in _SURE_DAYS:
+        return _format_as_ranges(values[::step], step, field)
+    if field is _DAY and max(values) not in _DAYS_IN_EVERY_MONTH:
         raise InvalidSchedule(f"In {term.upper()!r}, keep to the days 1 to 28, which every month has.")
     if len(values) < step <= len(field.values):
         raise InvalidSchedule(f"The step in {term.upper()!r} can be {len(values)} at most, like its range.")
     if found["step"]:
-        return _written(values[_hash(name, field) % min(step, len(values)) :: step], step, field)
-    return _written([values[_hash(name, field) % len(values)]], step, field)
+        return _format_as_ranges(
+            values[_hash_schedule_name(name, field) % min(step, len(values)) :: step], step, field
+        )
+    return _format_as_ranges([values[_hash_schedule_name(name, field) % len(values)]], step, field)
 
 
-def _number(text: str, field: _Field) -> int | None:
+def _parse_value(text: str, field: _Field) -> int | None:
     numbers = {word[:3].lower(): value for value, word in zip(field.values, field.words, strict=False)}
     number = int(text) if text.isdigit() else numbers.get(text)
     return number if number in field.values or (field is _WEEKDAY and number == 7) else None
 
 
-def _between(first: int, last: int, field: _Field) -> list[int]:
+def _values_in_range(first: int, last: int, field: _Field) -> list[int]:
     """Return the values of a range, which may wrap around the field's end. Sunday is always 0, never 7."""
     size, lowest = len(field.values), field.values[0]
     numbers = range(first, last + 1 if first <= last else last + size + 1)
     return list(dict.fromkeys((number - lowest) % size + lowest for number in numbers))
 
 
-def _hash(name: str | None, field: _Field) -> int:
+def _hash_schedule_name(name: str | None, field: _Field) -> int:
     """Return the hash that ``H`` is based on. Never change it: that would move every user's schedules."""
     if name is None:
         raise InvalidSchedule("H stands for a value that follows from the schedule's name. Give name= too.")
     return int.from_bytes(sha256(f"{field.name}:{name}".encode(errors="replace")).digest()[:8])
 
 
-def _written(values: list[int], step: int, field: _Field) -> str:
+def _format_as_ranges(values: list[int], step: int, field: _Field) -> str:
     """Return evenly spaced values as one range, or as two if they wrap."""
     terms = []
     for run in (

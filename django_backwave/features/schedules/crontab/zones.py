@@ -5,21 +5,21 @@ from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 
-_NAME_A_CITY = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
+_ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
 
 
-def zone_of(tz: object) -> ZoneInfo:
+def find_zone(tz: object) -> ZoneInfo:
     """Return a time zone by its name, in any letter case. Raises InvalidSchedule."""
-    name = cleaned(str(tz)[:RULE_LENGTH]).replace(" ", "_")
+    name = clean_input(str(tz)[:RULE_LENGTH]).replace(" ", "_")
     with suppress(KeyError, ValueError, OSError):
         return ZoneInfo(name)
     zones = {each.lower(): each for each in zone_names()}
     if name.lower() in zones:
         return ZoneInfo(zones[name.lower()])
-    advice = _NAME_A_CITY if zones else "This system has none: pip install tzdata."
+    advice = _ZONE_NAME_ADVICE if zones else "This system has none: pip install tzdata."
     raise InvalidSchedule(f"There is no time zone {tz!r:.80}. {advice}")
 
 

@@ -6,21 +6,27 @@ from datetime import datetime
 from django.db.models import Q
 
 from django_backwave.core.tally import Span, minute_of
-from django_backwave.features.schedules.decide import CODE, RETIRED_AFTER, STORED, Row, inherited
+from django_backwave.features.schedules.decide import (
+    CODE_PREFIX,
+    RETIRED_AFTER,
+    STORED_PREFIX,
+    ScheduleRow,
+    inherit_from_former_row,
+)
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.models import Schedule, Tally
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import lock_wait, skip_locked, writing
+from django_backwave.store.database.locking import limit_lock_wait, skip_locked, write_transaction
 
 
-def untaken(*, using: str) -> list[str]:
+def overdue_declared_ids(*, using: str) -> list[str]:
     """Return the ids of the declared schedules that are not retired, but are long overdue."""
-    overdue = Q(pk__gte=CODE, pk__lt=STORED, next_at__lt=clock.read(using) - RETIRED_AFTER)
-    rows = schedules.rows_of(Schedule.objects.using(using).readable().filter(overdue))
+    overdue = Q(pk__gte=CODE_PREFIX, pk__lt=STORED_PREFIX, next_at__lt=clock.read(using) - RETIRED_AFTER)
+    rows = schedules.read_rows(Schedule.objects.using(using).readable().filter(overdue))
     return [row.id for row in rows if not row.is_retired]
 
 
-def workers_have_run(*, using: str) -> bool:
+def workers_ran_recently(*, using: str) -> bool:
     """Whether the tally shows work between 11 and 50 minutes ago. If so, no long outage has just ended."""
     minute = minute_of(clock.read(using))
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.MINUTE))
@@ -29,7 +35,7 @@ def workers_have_run(*, using: str) -> bool:
 
 def retire(ids: Collection[str], *, using: str) -> list[str]:
     """Retire these schedules, except any that a worker has just processed. Return the retired ids."""
-    with writing(using):
+    with write_transaction(using):
         at = clock.read(using)
         rows = schedules.by_ids(ids, using=using).filter(next_at__lt=at - RETIRED_AFTER)
         mine = list(skip_locked(rows, using=using).values_list("pk", flat=True))
@@ -37,7 +43,9 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
     return mine
 
 
-def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> Row | None:
+def find_predecessor(
+    own: ScheduleRow | None, former_ids: Collection[str], *, using: str
+) -> ScheduleRow | None:
     """Return the row under which a schedule last ran, if that is not its own row.
 
     This is the row of a former name or, after a rollback of the deploy, the row that had replaced its own.
@@ -46,25 +54,25 @@ def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> 
         later, seen = own, {own.id}
         while later.has_moved and later.moved_to and later.moved_to not in seen:
             seen.add(later.moved_to)
-            later = next(iter(schedules.rows_of(schedules.by_ids([later.moved_to], using=using))), later)
+            later = next(iter(schedules.read_rows(schedules.by_ids([later.moved_to], using=using))), later)
         if not later.has_moved:
             return later
-    rows = schedules.rows_of(schedules.by_ids(former_ids, using=using))
+    rows = schedules.read_rows(schedules.by_ids(former_ids, using=using))
     left = [row for row in rows if own is None or not row.is_retired]
     return max(left, key=lambda row: (not row.has_moved, row.done_until), default=None)
 
 
-def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> bool:
+def take_over_from_predecessor(former: ScheduleRow, schedule_id: str, at: datetime, *, using: str) -> bool:
     """Continue a schedule from its predecessor's row, and retire that row. Return whether that worked.
 
     The retired row names the new one, so that after a rollback the old code can take over again.
     """
-    with writing(using), lock_wait(schedules.LOCK_WAIT, using):
+    with write_transaction(using), limit_lock_wait(schedules.LOCK_WAIT_SECONDS, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)
-        rows = {row.id: row for row in schedules.rows_of(skip_locked(both, using=using))}
+        rows = {row.id: row for row in schedules.read_rows(skip_locked(both, using=using))}
         if rows.get(former.id) != former or len(rows) < both.count():
             return False
-        heir = inherited(former, rows.get(schedule_id))._replace(id=schedule_id, moved_to=None)
+        heir = inherit_from_former_row(former, rows.get(schedule_id))._replace(id=schedule_id, moved_to=None)
         retired_at = max(at, former.last_change)
         schedules.overwrite([heir, former._replace(retired_at=retired_at, moved_to=schedule_id)], using=using)
     return True

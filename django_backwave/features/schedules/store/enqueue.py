@@ -14,44 +14,44 @@ from django_backwave.base.timestamps import to_utc
 from django_backwave.core.keys import Admission
 from django_backwave.core.states import UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
-from django_backwave.features.schedules.decide import CLOCK_ERROR, Row, key_of
+from django_backwave.features.schedules.decide import MAX_CLOCK_JUMP, ScheduleRow, overlap_key
 from django_backwave.models import Attempt, Job, Schedule
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import timestamp_order
 from django_backwave.store import sequences
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import lock_wait, skip_locked, writing
+from django_backwave.store.database.locking import limit_lock_wait, skip_locked, write_transaction
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.enqueue import enqueue
 from django_backwave.store.enqueue.unique import key_locks, keys
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 #: How long a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL's minimum is 1 s.
-LOCK_WAIT = 0.05
+LOCK_WAIT_SECONDS = 0.05
 
 
-class Move(NamedTuple):
+class ScheduleUpdate(NamedTuple):
     """A planned update of a schedule: the row as read, the row to write, and the job for each occurrence."""
 
-    before: Row
-    after: Row
+    before: ScheduleRow
+    after: ScheduleRow
     jobs: dict[datetime, NewJob]
 
 
-class Dealt(NamedTuple):
+class OccurrenceResult(NamedTuple):
     """One occurrence, its job, and the result of enqueueing that job."""
 
     schedule_id: str
     occurrence: datetime
     job: NewJob
-    landed: EnqueueResult
+    enqueue_result: EnqueueResult
 
 
-def rows_of(schedules: QuerySet[Schedule]) -> list[Row]:
+def read_rows(schedules: QuerySet[Schedule]) -> list[ScheduleRow]:
     """Read rows with their datetimes in UTC: local times compare wrongly when the clocks go back."""
     rows = (
-        Row._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
-        for values in schedules.values_list(*Row._fields)
+        ScheduleRow._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
+        for values in schedules.values_list(*ScheduleRow._fields)
     )
     # MySQL takes any small number for a boolean, and Django would refuse to write that back.
     return [row._replace(overlap=bool(row.overlap)) for row in rows]
@@ -62,17 +62,17 @@ def by_ids(ids: Iterable[str], *, using: str) -> QuerySet[Schedule]:
     return Schedule.objects.using(using).readable().filter(pk__in=list(ids)).order_by("pk")
 
 
-def served(
+def served_schedules(
     ids: Collection[str], job_names: Collection[str], *, without: Collection[str], using: str
 ) -> QuerySet[Schedule]:
     """Return the schedules with these ids or stored job names, in the order in which they come due."""
     rows = Schedule.objects.using(using).readable().filter(Q(pk__in=ids) | Q(job_name__in=job_names))
-    return rows.exclude(pk__in=without).order_by(by_instant("next_at"))
+    return rows.exclude(pk__in=without).order_by(timestamp_order("next_at"))
 
 
-def first_due(schedules: QuerySet[Schedule]) -> tuple[datetime, datetime] | None:
+def earliest_due_time(schedules: QuerySet[Schedule]) -> tuple[datetime, datetime] | None:
     """Return the earliest ``next_at``, and the database's time. This is an idle scheduler's only query."""
-    now = clock.statement(schedules.db)
+    now = clock.statement_time(schedules.db)
     is_known = isinstance(now, Value)  # don't select a fixed time: MySQL would return it as a string
     columns = ["next_at"] if is_known else ["next_at", now]
     for next_at, *asked in schedules.values_list(*columns)[:1]:
@@ -85,7 +85,7 @@ def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[s
     return list(schedules.filter(next_at__lte=at).values_list("pk", flat=True)[:most])
 
 
-def insert(rows: Iterable[Row], *, using: str) -> None:
+def insert(rows: Iterable[ScheduleRow], *, using: str) -> None:
     """Insert rows, except those that another transaction has just inserted."""
     new = {row.id: row for row in sorted(rows)}
     # Leave out rows that exist. The caller can't see an unreadable one, and the upsert would fail when it
@@ -97,19 +97,19 @@ def insert(rows: Iterable[Row], *, using: str) -> None:
     upsert(Schedule, [Schedule(**row._asdict()) for row in new.values()], ["error"], using=using)
 
 
-def overwrite(rows: Iterable[Row], *, using: str) -> None:
+def overwrite(rows: Iterable[ScheduleRow], *, using: str) -> None:
     """Write rows that the caller has locked."""
-    upsert(Schedule, [Schedule(**row._asdict()) for row in rows], Row._fields[1:], using=using)
+    upsert(Schedule, [Schedule(**row._asdict()) for row in rows], ScheduleRow._fields[1:], using=using)
 
 
-def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
+def apply_updates(moves: Sequence[ScheduleUpdate], *, using: str) -> dict[str, list[OccurrenceResult]]:
     """Commit the updates together with their jobs. Return the results of the applied ones, by schedule id.
 
     This is the fence of schedules: an update is applied only if its row is still exactly as it was read. An
     update is also skipped if another transaction has locked its row, key or sequence.
     """
-    with writing(using), lock_wait(LOCK_WAIT, using):
-        rows = rows_of(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
+    with write_transaction(using), limit_lock_wait(LOCK_WAIT_SECONDS, using):
+        rows = read_rows(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
         # Also accept an update whose jobs took so long to build that the row was marked as failing meanwhile.
         mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}
         moves = [
@@ -118,35 +118,39 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
             if move.before in mine or (move.jobs and move.before.without_failure() in mine)
         ]
         jobs = [job for move in moves for job in move.jobs.values()]
-        held = sequences.held_by_others(jobs, using=using) | key_locks.held_by_others(jobs, using=using)
+        held = sequences.find_locked_by_others(jobs, using=using) | key_locks.find_locked_by_others(
+            jobs, using=using
+        )
         moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
-        landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
+        landed = iter(enqueue_jobs([job for move in moves for job in move.jobs.values()], using=using))
         failpoint("schedule: jobs written")
         made = {
-            move.before.id: [Dealt(move.before.id, *each, next(landed)) for each in move.jobs.items()]
+            move.before.id: [
+                OccurrenceResult(move.before.id, *each, next(landed)) for each in move.jobs.items()
+            ]
             for move in moves
         }
-        overwrite((_with_job(move.after, made[move.before.id]) for move in moves), using=using)
+        overwrite((_with_last_job_id(move.after, made[move.before.id]) for move in moves), using=using)
     return made
 
 
-def _with_job(row: Row, dealt: Sequence[Dealt]) -> Row:
-    return row._replace(job_id=dealt[-1].landed.job_id) if dealt else row
+def _with_last_job_id(row: ScheduleRow, dealt: Sequence[OccurrenceResult]) -> ScheduleRow:
+    return row._replace(job_id=dealt[-1].enqueue_result.job_id) if dealt else row
 
 
-def land(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
+def enqueue_jobs(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
     """Enqueue jobs in the open transaction. A key that refuses its job does not affect the others."""
     if not jobs:
         return []
     at = clock.read(using)
-    left = _left_in_other_queues(jobs, using)
+    left = _blockers_in_other_queues(jobs, using)
     plain, keyed = (
         [job for job in jobs if not job.intent],
         [job for job in jobs if job.intent and job.id not in left],
     )
-    enqueue.write(plain, at, wakes=True, using=using)
+    enqueue.write_jobs(plain, at, wakes=True, using=using)
     by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
-    _hurry(by_key, at, using)
+    _make_blockers_due(by_key, at, using)
     rest = iter(by_key)
     return [
         left.get(job.id)
@@ -155,12 +159,12 @@ def land(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
     ]
 
 
-def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
+def _blockers_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
     """Return the unfinished job of each schedule that a deploy has given another queue.
 
     A key holds only within one queue, so it would not keep the old job and the new one from overlapping.
     """
-    own = {job.key: job for job in jobs if job.key and job.key.startswith(key_of(""))}
+    own = {job.key: job for job in jobs if job.key and job.key.startswith(overlap_key(""))}
     rows = Job.objects.using(using).filter(key__in=own, state__in=UNFINISHED)
     found = rows.only("key", "queue", "generation", "name", "enqueued_at").readable()
     return {
@@ -172,7 +176,7 @@ def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Enqu
     }
 
 
-def _hurry(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
+def _make_blockers_due(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
     """Make blocking jobs due now if they wait for a retry, or were enqueued while the clock was ahead."""
     met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
     jobs = Job.objects.using(using)
@@ -188,18 +192,22 @@ def _hurry(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
     for pk in snoozed.values_list("pk", flat=True):
         del queues[pk]
     jobs.filter(pk__in=queues).update(due_at=at)
-    notify.wake(set(queues.values()), using=using)
+    notify.wake_workers(set(queues.values()), using=using)
 
 
-def rewind(at: datetime, *, using: str) -> int:
+def reset_after_clock_jump(at: datetime, *, using: str) -> int:
     """Reset to now the schedules that a wrong clock has left far in the future. Return their number."""
-    if not _ahead(at, using).exists():  # on SQLite even an empty UPDATE waits for the write lock
+    if not _schedules_ahead_of_clock(
+        at, using
+    ).exists():  # on SQLite even an empty UPDATE waits for the write lock
         return 0
     at = clock.read(using)  # again, because this process may have been frozen for days
-    return _ahead(at, using).update(rewound_from=F("done_until"), done_until=at, since=at, next_at=at)
+    return _schedules_ahead_of_clock(at, using).update(
+        rewound_from=F("done_until"), done_until=at, since=at, next_at=at
+    )
 
 
-def _ahead(at: datetime, using: str) -> QuerySet[Schedule]:
-    edge = at + CLOCK_ERROR
+def _schedules_ahead_of_clock(at: datetime, using: str) -> QuerySet[Schedule]:
+    edge = at + MAX_CLOCK_JUMP
     ahead = Q(done_until__gt=edge) | Q(since__gt=edge) | Q(failed_at__gt=edge)
     return Schedule.objects.using(using).readable().filter(ahead)

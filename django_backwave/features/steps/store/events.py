@@ -23,23 +23,23 @@ from django_backwave.core.states import READY, RUNNING
 from django_backwave.core.steps import Kind
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
-from django_backwave.models.fields import EncodedJSON, as_text
+from django_backwave.models.fields import EncodedJSON, select_raw_text
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import writing
-from django_backwave.store.database.transactions import dropping_lost
+from django_backwave.store.database.locking import write_transaction
+from django_backwave.store.database.transactions import closing_lost_connection
 from django_backwave.store.latches import queries
 from django_backwave.store.latches.sweep import Pager
 
 
-def of(job_id: UUID, using: str) -> Readable[Event]:
+def pending_events(job_id: UUID, using: str) -> Readable[Event]:
     """Return the events that a job has not received, the oldest first."""
     return Event.objects.using(using).filter(job_id=job_id).order_by("pk")
 
 
 def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | None = None) -> None:
     """Insert an event in the caller's transaction. ``value`` is JSON text."""
-    at = clock.instant(using, now)
+    at = clock.current_time(using, now)
     Event.objects.using(using).bulk_create(
         [Event(job_id=job_id, name=name, value=EncodedJSON(value), sent_at=at, fresh=True)]
     )
@@ -48,8 +48,11 @@ def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | Non
 
 
 def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
-    with suppress(DatabaseError, InterfaceError), dropping_lost(using):  # the sweep will wake the job
-        wake([job_id], using=using, now=now)
+    with (
+        suppress(DatabaseError, InterfaceError),
+        closing_lost_connection(using),
+    ):  # the sweep will wake the job
+        wake_waiting_jobs([job_id], using=using, now=now)
 
 
 def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, using: str) -> bool:
@@ -58,11 +61,13 @@ def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, 
     If the job is in that wait, the wait can't time out until the open transaction ends. ``rivals`` filters a
     set of event names down to those that may answer the same wait.
     """
-    steps.lock_senders(job_id, using=using)
+    steps.serialize_senders(job_id, using=using)
     steps.lock_waits(job_id, using=using)
     # Read the events first. An event that is received in between then shows up in its step.
-    sent = set(of(job_id, using).values_list("name", flat=True))
-    found = [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
+    sent = set(pending_events(job_id, using).values_list("name", flat=True))
+    found = [
+        steps.to_step_record(each) for each in steps.step_marks([job_id], using).defer("result").readable()
+    ]
     receives = [each for each in found if each.kind == Kind.RECEIVE]
     if waits := [each for each in receives if each.may_await(name)]:
         return all(each.done or any(map(each.may_await, sent)) for each in waits)
@@ -70,9 +75,14 @@ def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, 
     return bool(rivals(early)) or any(each.error or each.detail.get("after_error") for each in found)
 
 
-def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
+def oldest_event(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
     """Return the id, name and JSON value of a job's oldest event with one of these names."""
-    return of(job_id, using).filter(name__in=names).values_list("pk", "name", as_text("value")).first()
+    return (
+        pending_events(job_id, using)
+        .filter(name__in=names)
+        .values_list("pk", "name", select_raw_text("value"))
+        .first()
+    )
 
 
 def remove(event_id: int, *, using: str) -> None:
@@ -80,71 +90,71 @@ def remove(event_id: int, *, using: str) -> None:
     Event.objects.using(using).filter(pk=event_id).delete()
 
 
-def awaited(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
+def awaited_events(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
     """Return a ``(job id, event name)`` pair for each event that one of these jobs waits for."""
     return {
         (each.job_id, name)
-        for each in steps.waits_of(job_ids, using)
-        for name in steps.record_of(each).events
+        for each in steps.open_receive_marks(job_ids, using)
+        for name in steps.to_step_record(each).events
     }
 
 
-def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> bool:
+def wake_waiting_jobs(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> bool:
     """Make due each job that waits for one of its fresh events. Return whether any job was woken."""
     if not job_ids:
         return False
-    with writing(using):
-        idle = [pk for pk, state in queries.lock_free(job_ids, using).items() if state != RUNNING]
+    with write_transaction(using):
+        idle = [pk for pk, state in queries.lock_skipping_locked(job_ids, using).items() if state != RUNNING]
         events = Event.objects.using(using).only("job_id", "name").readable()
         fresh = {each.pk: (each.job_id, each.name) for each in events.filter(job_id__in=idle, fresh=True)}
         if not fresh:
             return False
         Event.objects.using(using).filter(pk__in=fresh).update(fresh=None)
-        waits = [(each.job_id, steps.record_of(each)) for each in steps.waits_of(idle, using)]
+        waits = [(each.job_id, steps.to_step_record(each)) for each in steps.open_receive_marks(idle, using)]
         names = defaultdict[UUID, set[str]](set)
         for job_id, name in fresh.values():
             names[job_id].add(name)
         woken = {job_id for job_id, wait in waits if any(map(wait.may_await, names[job_id]))}
-        at = clock.instant(using, now)
-        if count := queries.jobs(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
-            notify.wake({notify.ANYWHERE}, using=using)
+        at = clock.current_time(using, now)
+        if count := queries.jobs_by_id(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
+            notify.wake_workers({notify.ANY_QUEUE}, using=using)
         return bool(count)
 
 
-def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
+def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the query for the events that an ``EventSweeper`` has to process."""
-    return [_fresh(using).order_by("pk")]
+    return [_fresh_events(using).order_by("pk")]
 
 
-def _fresh(using: str) -> Readable[Event]:
+def _fresh_events(using: str) -> Readable[Event]:
     return Event.objects.using(using).filter(fresh__in=[True])  # ``fresh=True`` would not use the index
 
 
-class Sweeper:
+class EventSweeper:
     """Pages through the fresh events for one worker, and remembers its position between sweeps."""
 
     def __init__(self) -> None:
-        self._fresh = Pager(queries.BATCH)
+        self._fresh = Pager(queries.BATCH_SIZE)
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
         """Wake the jobs of one batch of fresh events. Return whether any woke, and whether more remain."""
-        found = self._fresh.next(_fresh(using).only("job_id").readable(), "job_id")
-        states = queries.states(set(found.values()), using)
+        found = self._fresh.next(_fresh_events(using).only("job_id").readable(), "job_id")
+        states = queries.states_by_id(set(found.values()), using)
         for event_id, job_id in found.items():
             if job_id not in states:  # the job was pruned before the sender's commit
                 remove(event_id, using=using)
         idle = [pk for pk, state in states.items() if state != RUNNING]
-        return wake(idle, using=using, now=now), self._fresh.last_id is not None
+        return wake_waiting_jobs(idle, using=using, now=now), self._fresh.last_id is not None
 
 
-def without_job(using: str) -> Readable[Event]:
+def orphaned_events(using: str) -> Readable[Event]:
     """Return the events whose jobs were pruned by an older release that didn't know about events."""
     return Event.objects.using(using).filter(~Exists(Job.objects.filter(pk=OuterRef("job_id"))))
 
 
 def prune(*, using: str) -> int:
     """Delete the events without a job, and return how many."""
-    ids = list(without_job(using).values_list("pk", flat=True))
+    ids = list(orphaned_events(using).values_list("pk", flat=True))
     for event_id in ids:  # one by one, or MySQL may scan the table and wait for a sender's lock
         remove(event_id, using=using)
     return len(ids)

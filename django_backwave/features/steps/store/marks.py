@@ -10,24 +10,24 @@ from django.db import connections
 from django.db.models import F, FilteredRelation, Q
 
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.steps import NEWER, PREFIX, Kind, StepRecord, kind_of
+from django_backwave.core.steps import NEWER_FORMAT_SUFFIX, PREFIX, Kind, StepRecord, kind_from_stored
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
-from django_backwave.models.fields import as_text
+from django_backwave.models.fields import select_raw_text
 from django_backwave.models.readable import Readable
 from django_backwave.store import fence
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.locking import NOBODY, by_primary_key, waiting
+from django_backwave.store.database.compiled import Statement, compile_select
+from django_backwave.store.database.locking import UNUSED_ID, force_primary_key, lock_rows
 from django_backwave.store.running import marks
 
 
-def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
+def step_marks(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
     """Return the marks of these jobs that are steps."""
     return Mark.objects.using(using).filter(job_id__in=job_ids, kind__isnull=False)
 
 
-def in_order(steps: Readable[Mark]) -> Readable[Mark]:
+def order_by_last_write(steps: Readable[Mark]) -> Readable[Mark]:
     """Order steps by when they were last written. An open step is the last of its attempt."""
     return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
 
@@ -38,31 +38,31 @@ def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
     None means that the attempt is over, or that the connection reads an old snapshot. The latter happens on
     SQLite while a query's iterator is alive.
     """
-    rows = _load([key.job_id], key.attempt, using=using)
-    found = [_record(*columns) for pk, *columns in sorted(rows) if pk is not None]
+    rows = _select_steps([key.job_id], key.attempt, using=using)
+    found = [_record_from_columns(*columns) for pk, *columns in sorted(rows) if pk is not None]
     return found if rows else None
 
 
-def record_of(mark: Mark) -> StepRecord:
+def to_step_record(mark: Mark) -> StepRecord:
     """Return the step in a mark, without its result.
 
     A ``detail`` that was corrupted by a manual edit is dropped, so that one row breaks no page and no sweep.
     """
     columns = mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until
     with suppress(ValueError, TypeError, RecursionError):
-        if isinstance((step := _record(*columns, mark.detail)).detail, dict):
+        if isinstance((step := _record_from_columns(*columns, mark.detail)).detail, dict):
             return step
-    return _record(*columns, None)
+    return _record_from_columns(*columns, None)
 
 
-def _record(name: str, kind: Any, begun_at: datetime, done_at: Any, *others: Any) -> StepRecord:
+def _record_from_columns(name: str, kind: Any, begun_at: datetime, done_at: Any, *others: Any) -> StepRecord:
     result, error, until, detail = others
-    known = name.removeprefix(PREFIX), kind_of(kind), begun_at, done_at is not None
+    known = name.removeprefix(PREFIX), kind_from_stored(kind), begun_at, done_at is not None
     return StepRecord(*known, result, error, until, decode_json(detail or "{}"))
 
 
-@compiled.once
-def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
+@compiled.cached_statement
+def _select_steps(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(pk__in=job_ids, attempt=attempt)
     joined: Any = jobs.annotate(step=FilteredRelation("marks", condition=Q(marks__kind__isnull=False)))
     columns = (
@@ -71,12 +71,12 @@ def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
         "step__kind",
         "step__begun_at",
         "step__done_at",
-        as_text("step__result"),
+        select_raw_text("step__result"),
         "step__error",
         "step__until",
         "step__detail",
     )
-    return selecting(joined.values_list(*columns))
+    return compile_select(joined.values_list(*columns))
 
 
 def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
@@ -85,11 +85,11 @@ def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: date
         "detail": encode_json(dict(step.detail)) if step.detail else None
     }
     if step.detail.get("typed") or "event" in step.detail:
-        values["kind"] += NEWER
-    return marks.put(key, PREFIX + values.pop("name"), **values, worker=worker, using=using, now=now)
+        values["kind"] += NEWER_FORMAT_SUFFIX
+    return marks.write_mark(key, PREFIX + values.pop("name"), **values, worker=worker, using=using, now=now)
 
 
-def start_afresh(
+def reset_attempts(
     key: AttemptKey, max_attempts: int, *, worker: str, using: str, now: datetime | None = None
 ) -> None:
     """Reset the failures of a job that has made progress, and set its ``max_attempts``.
@@ -97,25 +97,25 @@ def start_afresh(
     This also removes the job's expiry. The job may have been given one before its handler had steps, and
     must not be cancelled during a wait.
     """
-    with by_primary_key(using):
-        fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
+    with force_primary_key(using):
+        fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now).update(
             failures=0, max_attempts=max_attempts, expires_at=None
         )
 
 
-def waits_of(job_ids: Collection[UUID], using: str) -> list[Mark]:
+def open_receive_marks(job_ids: Collection[UUID], using: str) -> list[Mark]:
     """Return the marks of the receives that have not ended."""
-    return list(of(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
+    return list(step_marks(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
 
 
-def lock_senders(job_id: UUID, *, using: str) -> None:
+def serialize_senders(job_id: UUID, *, using: str) -> None:
     """Take a lock per job that serializes the senders of events until their transactions end.
 
     Before its wait, a job has no row to lock except its own, which its worker needs. So this inserts a mark
     and deletes it again: the unique index blocks the same insert until the transaction ends. The mark belongs
     to no job, so that MySQL locks no gap into which a worker inserts.
     """
-    turn = Mark(job_id=NOBODY, name=str(job_id), attempt=0, begun_at=clock.instant(using, None))
+    turn = Mark(job_id=UNUSED_ID, name=str(job_id), attempt=0, begun_at=clock.current_time(using, None))
     has_target = connections[using].features.supports_update_conflicts_with_target
     rows = Mark.objects.using(using)
     # An upsert, because with a plain insert two waiting senders would deadlock on MySQL.
@@ -125,14 +125,14 @@ def lock_senders(job_id: UUID, *, using: str) -> None:
         update_fields=["attempt"],
         unique_fields=["job", "name"] if has_target else None,
     )
-    rows.filter(pk=turn.pk or rows.get(job_id=NOBODY, name=turn.name).pk).delete()
+    rows.filter(pk=turn.pk or rows.get(job_id=UNUSED_ID, name=turn.name).pk).delete()
 
 
 def lock_waits(job_id: UUID, *, using: str) -> None:
     """Lock a job's open receives, so that none can time out while a sender's transaction relies on it."""
-    if ids := [mark.pk for mark in waits_of([job_id], using)]:
+    if ids := [mark.pk for mark in open_receive_marks([job_id], using)]:
         rows = Mark.objects.using(using).filter(pk__in=ids).order_by("pk")
-        list(waiting(rows, using=using).values_list("pk"))
+        list(lock_rows(rows, using=using).values_list("pk"))
 
 
 # Called by operations, which have already locked the jobs.
@@ -140,14 +140,14 @@ def lock_waits(job_id: UUID, *, using: str) -> None:
 
 def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
     """Let each job retry its last step, if that failed. A failure that was followed by another step stays."""
-    failed = set(of(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
-    last = dict(in_order(of(failed, using)).values_list("job_id", "pk"))
+    failed = set(step_marks(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
+    last = dict(order_by_last_write(step_marks(failed, using)).values_list("job_id", "pk"))
     again = Mark.objects.using(using).filter(pk__in=last.values(), error__isnull=False)
     again.update(done_at=None, error=None, until=None)
 
 
-def move_waits(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
+def reschedule_waits(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
     """Make these jobs' sleeps end at ``until``, and their waits for events end no sooner than that."""
     moving = Q(kind=Kind.SLEEP) | Q(kind=Kind.RECEIVE, until__lt=until)
-    waits = list(of(job_ids, using).filter(moving, done_at=None).values_list("pk", flat=True))
+    waits = list(step_marks(job_ids, using).filter(moving, done_at=None).values_list("pk", flat=True))
     Mark.objects.using(using).filter(pk__in=waits).update(until=until)

@@ -8,7 +8,7 @@ from django_backwave.core.states import PENDING
 from django_backwave.features.steps.store import events
 from django_backwave.store.database import clock
 from django_backwave.store.operate import locks
-from django_backwave.store.operate.actions import locked_states, record
+from django_backwave.store.operate.actions import lock_and_read_states, record_actions
 
 
 def send(
@@ -16,13 +16,17 @@ def send(
 ) -> dict[UUID, SendResult]:
     """Send an event to each job that waits for it and doesn't have it yet, so a double click sends one."""
     ids = list(job_ids)
-    with locks.of_jobs(ids, using=using):
-        states = locked_states(ids, using)
-        waits = events.awaited([job_id for job_id in states if states[job_id] in PENDING], using=using)
+    with locks.lock_jobs(ids, using=using):
+        states = lock_and_read_states(ids, using)
+        waits = events.awaited_events([job_id for job_id in states if states[job_id] in PENDING], using=using)
         sent = [
-            pk for pk in states if (pk, name) in waits and not events.of(pk, using).filter(name=name).exists()
+            pk
+            for pk in states
+            if (pk, name) in waits and not events.pending_events(pk, using).filter(name=name).exists()
         ]
         for job_id in sent:
             events.send(job_id, name, value, using=using)
-        record("send_event", dict.fromkeys(sent, name), actor=actor, at=clock.instant(using), using=using)
+        record_actions(
+            "send_event", dict.fromkeys(sent, name), actor=actor, at=clock.current_time(using), using=using
+        )
     return {job_id: SendResult.SENT if job_id in sent else SendResult.NOT_AWAITED for job_id in states}

@@ -11,15 +11,15 @@ from uuid import UUID
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import waiting
+from django_backwave.store.database.locking import lock_rows
 from django_backwave.store.enqueue.unique import generations, key_locks, key_rows
 from django_backwave.store.enqueue.unique.key_locks import (
+    lock_order,
     lock_skipping_locked,
-    rank,
 )
 
 
-def hold(
+def lock_keys_for_requeue(
     job_ids: Iterable[UUID], *, among: Collection[int] = TERMINAL, using: str, now: datetime | None = None
 ) -> set[UUID]:
     """Lock the keys of these jobs, and return the jobs that must not be requeued.
@@ -27,17 +27,17 @@ def hold(
     A job must not run while another generation of its key is unfinished. If several jobs of one key are in
     the states ``among``, only the newest may run. Call this in a transaction, before locking the jobs.
     """
-    keyed = _keyed(job_ids, using)
+    keyed = _read_keyed_jobs(job_ids, using)
     if not keyed:
         return set()
     at = clock.read(using, now)
     rows: dict[UUID, Key] = {}
     for job in keyed:
-        rows.setdefault(job.key_id, job.row(at))
-    key_locks.lock(rows.values(), using)
+        rows.setdefault(job.key_id, job.build_key_row(at))
+    key_locks.insert_or_lock(rows.values(), using)
     busy: set[UUID] = set()
-    for batch in batched(rows.values(), key_rows.BATCH):
-        either = generations.of_keys((row.queue, row.key) for row in batch)
+    for batch in batched(rows.values(), key_rows.BATCH_SIZE):
+        either = generations.match_keys((row.queue, row.key) for row in batch)
         unfinished = Job.objects.using(using).filter(either, state__in=UNFINISHED)
         busy |= {Key.id_of(queue, key or "") for queue, key in unfinished.values_list("queue", "key")}
     refused = set()
@@ -49,25 +49,27 @@ def hold(
     return refused
 
 
-def ids_of(job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState), using: str) -> set[UUID]:
+def read_key_ids(
+    job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState), using: str
+) -> set[UUID]:
     """Return the key ids of the given jobs that are in one of the states ``among``."""
     jobs = Job.objects.using(using).filter(state__in=among, key__isnull=False).values_list("queue", "key")
-    found = (row for batch in batched(job_ids, 5 * key_rows.BATCH) for row in jobs.filter(pk__in=batch))
+    found = (row for batch in batched(job_ids, 5 * key_rows.BATCH_SIZE) for row in jobs.filter(pk__in=batch))
     return {Key.id_of(queue, key or "") for queue, key in found}
 
 
-def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
+def lock_keys_of_pending_jobs(job_ids: Iterable[UUID], *, using: str) -> None:
     """Lock the keys of jobs that wait to run. Call this before you lock the jobs.
 
     An enqueue locks the key before the job, and the caller's transaction may go on to enqueue the same key.
     """
-    ids = ids_of(job_ids, among=PENDING, using=using)
-    for batch in batched(sorted(ids, key=lambda key_id: rank(key_id, using)), key_rows.BATCH):
+    ids = read_key_ids(job_ids, among=PENDING, using=using)
+    for batch in batched(sorted(ids, key=lambda key_id: lock_order(key_id, using)), key_rows.BATCH_SIZE):
         rows = Key.objects.using(using).filter(pk__in=batch).order_by("pk")
-        list(waiting(rows, using=using).values_list("pk"))
+        list(lock_rows(rows, using=using).values_list("pk"))
 
 
-def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+def record_final_states(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     """Record the final states of jobs on their keys before a prune. Return the jobs to keep for now.
 
     Never blocks. If an enqueue has locked a job's key, the job is kept until the next prune.
@@ -82,13 +84,13 @@ def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     for job, key_id in keyed.items():
         row = free.get(key_id)
         if row is not None and row.job_id == job.pk:
-            row.settled_as = generations.state_of_work(job).value
+            row.settled_as = generations.effective_state(job).value
             leaving.append(row)
-    Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=key_rows.BATCH)
+    Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=key_rows.BATCH_SIZE)
     return {job.pk for job, key_id in keyed.items() if key_id in held}
 
 
-class _Keyed(NamedTuple):
+class _KeyedJob(NamedTuple):
     """A job with a key."""
 
     pk: UUID
@@ -103,7 +105,7 @@ class _Keyed(NamedTuple):
     def key_id(self) -> UUID:
         return Key.id_of(self.queue, self.key)
 
-    def row(self, at: datetime) -> Key:
+    def build_key_row(self, at: datetime) -> Key:
         """Return a row for its key, in case somebody has deleted that row by hand."""
         return Key(
             id=self.key_id,
@@ -117,7 +119,7 @@ class _Keyed(NamedTuple):
         )
 
 
-def _keyed(job_ids: Iterable[UUID], using: str) -> list[_Keyed]:
+def _read_keyed_jobs(job_ids: Iterable[UUID], using: str) -> list[_KeyedJob]:
     """Return those of the jobs that have a key, newest generation first."""
     jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False).order_by("-generation")
-    return list(starmap(_Keyed, jobs.values_list(*_Keyed._fields)))
+    return list(starmap(_KeyedJob, jobs.values_list(*_KeyedJob._fields)))

@@ -15,21 +15,21 @@ from django.db.models import Exists, F, Func, IntegerField, OuterRef, Q, QuerySe
 from django.db.models.lookups import Exact
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.keys import Standing
+from django_backwave.core.keys import GenerationStage
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Key
-from django_backwave.store.common.tags import any_tag
+from django_backwave.store.common.tags import any_tag_subquery
 from django_backwave.store.database import compiled
-from django_backwave.store.database.cluster import compares_writes
-from django_backwave.store.database.compiled import Statement, loading, selecting
-from django_backwave.store.database.locking import NOBODY, Moved, skip_locked, undone_if_moved, waiting
+from django_backwave.store.database.cluster import is_cluster_node
+from django_backwave.store.database.compiled import Statement, compile_instance_select, compile_select
+from django_backwave.store.database.locking import UNUSED_ID, Moved, lock_rows, rollback_if_moved, skip_locked
 
 #: Keys or jobs per statement.
-BATCH = 400
+BATCH_SIZE = 400
 
 #: The sleeps between tries to lock a job on MySQL, where a blocking wait would keep unwanted locks.
-PAUSES = tuple(0.002 * 2**n for n in range(10))
+LOCK_RETRY_SECONDS = tuple(0.002 * 2**n for n in range(10))
 
 
 class Generation(NamedTuple):
@@ -45,22 +45,22 @@ class Generation(NamedTuple):
     number: int
     name: str
     enqueued_at: datetime
-    standing: Standing
+    standing: GenerationStage
     state: JobState = JobState.READY
-    new: int | None = None
-    late: bool = False
+    new_index: int | None = None
+    is_expired: bool = False
     job: Job | None = None
     due_at: datetime | None = None
     expires_at: datetime | None = None
 
     @classmethod
-    def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
+    def from_job(cls, job: Job, at: datetime, *, started: bool) -> Generation:
         """Build the generation from a job's row. ``started`` says whether any attempt has started."""
-        state, standing = state_of_work(job), Standing.STARTED
+        state, standing = effective_state(job), GenerationStage.STARTED
         if state in TERMINAL:
-            standing = Standing.SETTLED
+            standing = GenerationStage.SETTLED
         elif state in PENDING and not started:
-            standing = Standing.PENDING
+            standing = GenerationStage.PENDING
         late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
         number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
         due_at, expires_at = (each and to_utc(each) for each in (job.due_at, job.expires_at))
@@ -71,19 +71,19 @@ class Generation(NamedTuple):
             enqueued_at,
             standing,
             state,
-            late=late,
+            is_expired=late,
             due_at=due_at,
             expires_at=expires_at,
         )
 
 
-def state_of_work(job: Job) -> JobState:
+def effective_state(job: Job) -> JobState:
     """Return a job's state for the purposes of its key: a job that is marked as done counts as SUCCEEDED."""
     is_done = job.state == JobState.CANCELLED and job.cause.startswith(DONE_CAUSE)
     return JobState.SUCCEEDED if is_done else JobState(job.state)
 
 
-def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:
+def match_keys(pairs: Iterable[tuple[str, str]]) -> Q:
     """Return a filter that matches any of these (queue, key) pairs."""
     keys: defaultdict[str, list[str]] = defaultdict(list)
     for queue, key in pairs:
@@ -94,76 +94,76 @@ def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:
     return either
 
 
-def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Generation]]:
+def read_generations(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Generation]]:
     """Return each key's unfinished generations and its last generation, newest first, by key id.
 
     A generation whose job has been pruned is omitted.
     """
     if not rows:
         return {}
-    if len(rows) == 1 and (only := _only_generation(rows[0], at, using)):
+    if len(rows) == 1 and (only := _read_single_generation(rows[0], at, using)):
         return {rows[0].pk: [only]}
     # If its worker has died, an attempt may have started before any heartbeat could record the start.
     begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
     found: defaultdict[tuple[str, str | None], dict[UUID, Generation]] = defaultdict(dict)
-    for batch in batched(rows, BATCH):
+    for batch in batched(rows, BATCH_SIZE):
         jobs = Job.objects.using(using).annotate(begun_before=begun_before)
         jobs = jobs.defer("payload", "output", "headers", "progress")
         # A UNION lets each query use its own index. An OR would read all stored generations of a key.
         last = jobs.filter(pk__in=[row.job_id for row in batch])
-        either = of_keys((row.queue, row.key) for row in batch)
+        either = match_keys((row.queue, row.key) for row in batch)
         for job in jobs.filter(either, state__in=UNFINISHED).union(last, all=True):
             begun_now = job.started_at is not None or job.begun_before
-            found[job.queue, job.key][job.pk] = Generation.of(job, at, started=begun_now)
+            found[job.queue, job.key][job.pk] = Generation.from_job(job, at, started=begun_now)
     return {
         row.pk: sorted(found[row.queue, row.key].values(), key=lambda generation: -generation.number)
         for row in rows
     }
 
 
-def _only_generation(row: Key, at: datetime, using: str) -> Generation | None:
+def _read_single_generation(row: Key, at: datetime, using: str) -> Generation | None:
     """Fast path: return a key's last generation with its whole job row, or None if more must be read."""
-    for job in _last_without_others(row.job_id, row.queue, row.key, using=using):
+    for job in _select_last_if_alone(row.job_id, row.queue, row.key, using=using):
         started = job.started_at is not None
         # If a job is pending again after a claim, only its attempt rows show whether it has ever started.
         is_known = started or job.attempt == 0 or job.state not in PENDING
         if is_known and (job.queue, job.key) == (row.queue, row.key):
-            return Generation.of(job, at, started=started)._replace(job=job)
+            return Generation.from_job(job, at, started=started)._replace(job=job)
     return None
 
 
-@compiled.once
-def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
+@compiled.cached_statement
+def _select_last_if_alone(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(queue=queue, key=key)
     # Not EXISTS: for a key with many generations, PostgreSQL would expect an early match and scan the table.
     others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id).values(n=Func("pk", function="COUNT"))
     last = Job.objects.using(using).filter(Exact(Subquery(others, IntegerField()), 0), pk=job_id)
-    return loading(last.readable().annotate(a_tag=any_tag()))
+    return compile_instance_select(last.readable().annotate(a_tag=any_tag_subquery()))
 
 
-def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
+def lock_pending_jobs(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
     """Lock pending jobs. Returns False if any is no longer pending, and then leaves no running job locked.
 
     If a row turns out to be RUNNING after a wait for its lock, PostgreSQL keeps it locked until a rollback.
     Without a ``savepoint`` this raises Moved instead, and the caller must roll back.
     """
-    return all(_hold_these(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH))
+    return all(_lock_pending_batch(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH_SIZE))
 
 
-def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
+def _lock_pending_batch(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
     if connections[using].vendor == "mysql":
-        if (held := _hold_asking(job_ids, using)) and compares_writes(using):
-            _write_unchanged(job_ids, using)
+        if (held := _lock_by_polling(job_ids, using)) and is_cluster_node(using):
+            _touch_for_cluster_conflict(job_ids, using)
         return held
-    with undone_if_moved(using, savepoint=savepoint):
-        if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
+    with rollback_if_moved(using, savepoint=savepoint):
+        if len(_select_pending_for_update(job_ids, how=lock_rows, using=using)) < len(job_ids):
             raise Moved
         return True
     return False
 
 
-def _write_unchanged(job_ids: Sequence[UUID], using: str) -> None:
+def _touch_for_cluster_conflict(job_ids: Sequence[UUID], using: str) -> None:
     """Make a claim on another cluster node conflict with our transaction. Row locks don't reach other nodes.
 
     An UPDATE that changes nothing is not replicated, so change a column and change it back.
@@ -172,30 +172,32 @@ def _write_unchanged(job_ids: Sequence[UUID], using: str) -> None:
         Job.objects.using(using).filter(pk__in=job_ids).update(failures=F("failures") + step)
 
 
-def _pending(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:
+def _pending_queryset(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:
     return Job.objects.using(using).filter(pk__in=job_ids, state__in=PENDING).order_by("pk")
 
 
-@compiled.once
-def _lock_pending(job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]], using: str) -> Statement:
-    return selecting(how(_pending(job_ids, using), using=using).values_list("pk"))
+@compiled.cached_statement
+def _select_pending_for_update(
+    job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]], using: str
+) -> Statement:
+    return compile_select(how(_pending_queryset(job_ids, using), using=using).values_list("pk"))
 
 
-def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
+def _lock_by_polling(job_ids: Sequence[UUID], using: str) -> bool:
     """Lock jobs by polling with SKIP LOCKED. After a blocking wait, MySQL keeps a lock despite a savepoint.
 
     A lock that outlasts the polling doesn't belong to a claim, so this finally does wait for it.
     """
-    ids, count = [*job_ids, NOBODY], len(job_ids)
-    for pause in PAUSES:
-        if len(_lock_pending(ids, how=skip_locked, using=using)) == count:
+    ids, count = [*job_ids, UNUSED_ID], len(job_ids)
+    for pause in LOCK_RETRY_SECONDS:
+        if len(_select_pending_for_update(ids, how=skip_locked, using=using)) == count:
             return True
-        if _pending(ids, using).count() < count:
+        if _pending_queryset(ids, using).count() < count:
             return False
         sleep(pause)
-    if len(_lock_pending(ids, how=waiting, using=using)) == count:
+    if len(_select_pending_for_update(ids, how=lock_rows, using=using)) == count:
         return True
-    if _pending(ids, using).count() == count:
+    if _pending_queryset(ids, using).count() == count:
         raise OperationalError(
             "This transaction reads an old snapshot, in which a job with this key has not begun, and it has. "
             "Leave isolation_level as Django sets it, READ COMMITTED, or run the transaction again."

@@ -9,23 +9,23 @@ from uuid import UUID
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.keys import (
-    LASTING,
+    PERMANENT_WINDOWS,
     Intent,
     Window,
 )
 from django_backwave.core.work import NewJob
 from django_backwave.models import Key
 from django_backwave.store.database import clock, compiled
-from django_backwave.store.database.compiled import Statement, updating
+from django_backwave.store.database.compiled import Statement, compile_update
 from django_backwave.store.enqueue.unique import key_owners
 
 #: Keys per statement.
-BATCH = 400
+BATCH_SIZE = 400
 
 
-def first_generation_values(key_id: UUID, job: NewJob, at: clock.When) -> dict[str, Any]:
+def first_generation_values(key_id: UUID, job: NewJob, at: clock.TimeOrOffset) -> dict[str, Any]:
     """Return the column values of a new key whose first generation is this job."""
-    intent = intent_of(job)
+    intent = require_intent(job)
     return {
         "id": key_id,
         "queue": job.queue,
@@ -36,22 +36,22 @@ def first_generation_values(key_id: UUID, job: NewJob, at: clock.When) -> dict[s
         "enqueued_at": at,
         "forget_at": window_end(intent.window, at),
         "used_at": at,
-        "occurrence": occurrence_of(intent),
+        "occurrence": occurrence_in_utc(intent),
         "written_at": at,
         "owner": key_owners.owner_to_store(intent),
     }
 
 
-def occurrence_of(intent: Intent) -> datetime | None:
+def occurrence_in_utc(intent: Intent) -> datetime | None:
     """Return the schedule occurrence behind an enqueue in UTC, or None if no schedule made the enqueue."""
     return intent.occurrence and to_utc(intent.occurrence)
 
 
 def window_end(window: Window | float, start: Any) -> Any:
     """Return when a key may be forgotten if its last generation began at ``start``. None means never."""
-    if window in LASTING:
+    if window in PERMANENT_WINDOWS:
         return None
-    return start if isinstance(window, Window) else start + clock.span(window)
+    return start if isinstance(window, Window) else start + clock.clamped_timedelta(window)
 
 
 def is_just_inserted(row: Key, own: Collection[UUID], at: datetime) -> bool:
@@ -60,10 +60,10 @@ def is_just_inserted(row: Key, own: Collection[UUID], at: datetime) -> bool:
     return row.job_id in own and to_utc(row.enqueued_at) == at
 
 
-@compiled.once
+@compiled.cached_statement
 def update_key(key_id: UUID, values: dict[str, Any], *, using: str) -> Statement:
     """Write these column values to a key's row."""
-    return updating(Key.objects.using(using).filter(pk=key_id), **values)
+    return compile_update(Key.objects.using(using).filter(pk=key_id), **values)
 
 
 #: The columns of a key that an enqueue may change.
@@ -82,7 +82,7 @@ MUTABLE_COLUMNS = (
 )
 
 
-def intent_of(job: NewJob) -> Intent:
+def require_intent(job: NewJob) -> Intent:
     """Return a job's key and key options. Raises ValueError if the job has no key."""
     if job.intent is None:
         raise ValueError(f"job {job.id} has no key, and this function needs one")

@@ -14,37 +14,37 @@ from copy import copy
 from datetime import datetime
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.bounds import STEP_BACK
+from django_backwave.core.bounds import CLOCK_TOLERANCE_SECONDS
 from django_backwave.core.keys import (
     Admission,
     Window,
-    rewound,
+    rewound_window_start,
 )
 from django_backwave.core.work import NewJob
 from django_backwave.models import Key
 from django_backwave.store import sequences
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import Moved, writing
+from django_backwave.store.database.locking import Moved, write_transaction
 from django_backwave.store.enqueue.enqueue import (
+    refuse_expiry_before_due,
     refuse_foreign_transaction,
-    refuse_never_due,
 )
 from django_backwave.store.enqueue.unique import generations, key_owners
 from django_backwave.store.enqueue.unique.key_locks import (
     lock_final_keys,
 )
 from django_backwave.store.enqueue.unique.key_rows import (
-    intent_of,
+    require_intent,
     update_key,
 )
 from django_backwave.store.enqueue.unique.legacy_enum_keys import (
-    lock_twins,
-    write_twins,
+    lock_legacy_rows,
+    write_legacy_rows,
 )
 from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 from django_backwave.store.enqueue.unique.result import EnqueueResult, Refused
-from django_backwave.store.latches.add import not_waiting_for, parents_of
+from django_backwave.store.latches.add import jobs_not_waiting_for, parents_of
 
 
 def enqueue(
@@ -64,13 +64,13 @@ def enqueue(
     refuse_foreign_transaction(using)
     asked = jobs
     while True:
-        with suppress(Moved), writing(using):
+        with suppress(Moved), write_transaction(using):
             sequences.lock((job.sequence for job in asked), using=using)
             jobs, rows, at = lock_final_keys(asked, using, now)
-            refuse_never_due(jobs, at)
-            twins = lock_twins(jobs, rows, at, using)
+            refuse_expiry_before_due(jobs, at)
+            twins = lock_legacy_rows(jobs, rows, at, using)
             failpoint("key: row locked")
-            _rewind(jobs, rows, at, using, now)
+            _rewind_future_windows(jobs, rows, at, using, now)
             while True:
                 plan = EnqueuePlan(
                     [copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies
@@ -78,26 +78,28 @@ def enqueue(
                 results = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
                 # A single enqueue can cheaply restart from the top. A batch uses a savepoint to keep its key
                 # locks, or it might restart forever.
-                if generations.hold(plan.held, using, savepoint=len(jobs) > 1):
+                if generations.lock_pending_jobs(plan.ids_to_lock, using, savepoint=len(jobs) > 1):
                     break  # otherwise a job was claimed after it was read, so plan again
-            _refuse_unlatched(jobs, results, using)
+            _refuse_missing_parents(jobs, results, using)
             plan.write(wakes=now is None)
             if twins:
-                write_twins(twins, plan, using)
+                write_legacy_rows(twins, plan, using)
             for job, result in zip(jobs, results, strict=True):
                 if result.admission is not Admission.NEW:
-                    key_owners.log_doubtful_drop(job, plan.row(job.queue, intent_of(job).key), result.job_id)
+                    key_owners.log_possible_collision(
+                        job, plan.row(job.queue, require_intent(job).key), result.job_id
+                    )
             return [
                 result if job is original else result._replace(key=job.key)
                 for result, job, original in zip(results, jobs, asked, strict=True)
             ]
 
 
-def _refuse_unlatched(jobs: Sequence[NewJob], results: Sequence[EnqueueResult], using: str) -> None:
+def _refuse_missing_parents(jobs: Sequence[NewJob], results: Sequence[EnqueueResult], using: str) -> None:
     """Raise Refused if a key leads to an existing job that doesn't wait for the requested parents."""
     found = {each.job_id for each in results} - {job.id for job in jobs}
     if found and jobs[0].after:
-        early = not_waiting_for(jobs[0].after, found, using=using)
+        early = jobs_not_waiting_for(jobs[0].after, found, using=using)
         for number, each in enumerate(results):
             # Only a job copied in the admin can both replace and have parents. It expects their outputs, so
             # the replaced job must have exactly the same parents.
@@ -108,20 +110,20 @@ def _refuse_unlatched(jobs: Sequence[NewJob], results: Sequence[EnqueueResult], 
                 raise Refused(each._replace(admission=Admission.UNLATCHED), number)
 
 
-def _rewind(
+def _rewind_future_windows(
     jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str, now: datetime | None
 ) -> None:
     """Correct the windows of locked keys that were written while the database's clock was ahead."""
-    ahead = {(row.queue, row.key): row for row in rows if _is_ahead(row, at)}
+    ahead = {(row.queue, row.key): row for row in rows if _is_enqueued_in_future(row, at)}
     if not ahead:
         return
     at = clock.read(using, now)  # the first reading came before the wait for the locks
     for job in jobs:
-        window, row = intent_of(job).window, ahead.get((job.queue, intent_of(job).key))
-        if row and _is_ahead(row, at) and not isinstance(window, Window):
-            row.enqueued_at, row.occurrence = rewound(to_utc(row.enqueued_at), window, at), None
+        window, row = require_intent(job).window, ahead.get((job.queue, require_intent(job).key))
+        if row and _is_enqueued_in_future(row, at) and not isinstance(window, Window):
+            row.enqueued_at, row.occurrence = rewound_window_start(to_utc(row.enqueued_at), window, at), None
             update_key(row.pk, {"enqueued_at": row.enqueued_at, "occurrence": None}, using=using)
 
 
-def _is_ahead(row: Key, at: datetime) -> bool:
-    return (to_utc(row.enqueued_at) - at).total_seconds() > STEP_BACK
+def _is_enqueued_in_future(row: Key, at: datetime) -> bool:
+    return (to_utc(row.enqueued_at) - at).total_seconds() > CLOCK_TOLERANCE_SECONDS

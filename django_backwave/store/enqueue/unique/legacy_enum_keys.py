@@ -15,8 +15,8 @@ from django_backwave.store.enqueue.unique import key_locks, key_rows
 from django_backwave.store.enqueue.unique.key_rows import (
     MUTABLE_COLUMNS,
     first_generation_values,
-    intent_of,
     is_just_inserted,
+    require_intent,
 )
 from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 
@@ -27,25 +27,27 @@ from django_backwave.store.enqueue.unique.plan import EnqueuePlan
 #: The ``settled_as`` value that marks a twin as a mere copy. Version 0.2 clears it with each new generation.
 #: The value lets a prune delete the twin. It is harmless, because 0.2 reports a pruned job as cancelled
 #: anyway if its key has no final state.
-_COPY = JobState.CANCELLED.value
+_COPY_MARKER = JobState.CANCELLED.value
 
 
-def lock_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[Key]:
+def lock_legacy_rows(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[Key]:
     """Insert or lock the twins of the locked keys, merge them into ``rows``, and return the twins.
 
     Twins are locked after all keys, because code that starts from a job's row locks only the job's key, and
     may then enqueue that key.
     """
     with_members = (job for job in jobs if type(job.queue) is not str or type(job.key) is not str)
-    firsts = {Key.former_id_of(job.queue, intent_of(job).key): job for job in with_members}
+    firsts = {Key.former_id_of(job.queue, require_intent(job).key): job for job in with_members}
     ids = firsts.keys() - {row.pk for row in rows}
     if not ids:
         return []
-    key_locks.lock((Key(**first_generation_values(key_id, firsts[key_id], at)) for key_id in ids), using)
+    key_locks.insert_or_lock(
+        (Key(**first_generation_values(key_id, firsts[key_id], at)) for key_id in ids), using
+    )
     own, by_text = {job.id for job in jobs}, {(row.queue, row.key): row for row in rows}
     found = (
         twin
-        for batch in batched(ids, key_rows.BATCH)
+        for batch in batched(ids, key_rows.BATCH_SIZE)
         for twin in Key.objects.using(using).filter(pk__in=batch)
     )
     # A row with another queue or key is no twin. It belongs to the literal string "Queue.MAIL", for example,
@@ -55,13 +57,13 @@ def lock_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using:
     for twin in twins:
         row = by_text[twin.queue, twin.key]
         is_fresh = is_just_inserted(row, own, at)
-        if not is_just_inserted(twin, own, at) and (is_fresh or twin.settled_as != _COPY):
-            changed[row.pk] = _take_over(twin, row, is_fresh=is_fresh)
+        if not is_just_inserted(twin, own, at) and (is_fresh or twin.settled_as != _COPY_MARKER):
+            changed[row.pk] = _merge_legacy_row(twin, row, is_fresh=is_fresh)
     upsert(Key, list(changed.values()), MUTABLE_COLUMNS, using=using)
     return twins
 
 
-def _take_over(twin: Key, row: Key, *, is_fresh: bool) -> Key:
+def _merge_legacy_row(twin: Key, row: Key, *, is_fresh: bool) -> Key:
     """Give a key's row the newer of the two generations, and the later of the two ``forget_at`` times."""
     ends = [each.forget_at for each in ([twin] if is_fresh else [twin, row])]
     if is_fresh or to_utc(twin.enqueued_at) > to_utc(row.enqueued_at):
@@ -70,10 +72,10 @@ def _take_over(twin: Key, row: Key, *, is_fresh: bool) -> Key:
     return row
 
 
-def write_twins(twins: Sequence[Key], plan: EnqueuePlan, using: str) -> None:
+def write_legacy_rows(twins: Sequence[Key], plan: EnqueuePlan, using: str) -> None:
     """Copy the planned state of each key to its twin, so that version 0.2 finds it."""
     for twin in twins:
-        _copy(plan.row(twin.queue, twin.key), twin, settled_as=_COPY)
+        _copy(plan.row(twin.queue, twin.key), twin, settled_as=_COPY_MARKER)
     upsert(Key, twins, MUTABLE_COLUMNS, using=using)
 
 

@@ -15,9 +15,9 @@ from django.core.management import call_command
 from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 
-from django_backwave.management.arguments import whole
+from django_backwave.management.arguments import int_parser
 from django_backwave.management.safe_output import EscapingCommand
-from django_backwave.system import why_no_workers
+from django_backwave.system import unsupported_python_reason
 from shop import made_up, system
 from shop.jobs import UNSERVED
 
@@ -35,7 +35,7 @@ class Command(EscapingCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
             "--port",
-            type=whole(1, 65535),
+            type=int_parser(1, 65535),
             default=8000,
             metavar="N",
             help=f"Where the web server listens on {HOST}. Default: 8000.",
@@ -43,7 +43,7 @@ class Command(EscapingCommand):
         parser.add_argument("--empty", action="store_true", help="Give a new database no sample data.")
 
     def handle(self, **options: Any) -> None:
-        if refusal := why_no_workers():
+        if refusal := unsupported_python_reason():
             raise CommandError(refusal)
         port = options["port"]
         _require_free(port)

@@ -44,7 +44,7 @@ def ended(landed):
 
 def prune(now):
     retention.prune(keep_done=1.0, keep_dead=1.0, using="default", now=now)
-    retention.forget(using="default", now=now)
+    retention.prune_keys(using="default", now=now)
 
 
 def large(order_id):

@@ -20,7 +20,7 @@ from django_backwave.models import Job, Key, Tag
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.unique import key_locks, key_rows, keys, result
 from django_backwave.store.maintenance import retention
-from django_backwave.store.maintenance.expire import expire, expire_dead
+from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
@@ -236,7 +236,7 @@ def _lapsed(_):
 
 
 def _cut_off(_):
-    expire_dead(WORKER, ordered=True, jitter=float, using="default", now=after(1))
+    expire_dead_worker(WORKER, ordered=True, jitter=float, using="default", now=after(1))
 
 
 @pytest.mark.parametrize(
@@ -424,8 +424,8 @@ def test_the_last_of_one_batch_replaces_the_first():
 
 
 def test_more_keys_than_one_statement_takes(monkeypatch):
-    monkeypatch.setattr(key_rows, "BATCH", 3)
-    monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.BATCH", 3)
+    monkeypatch.setattr(key_rows, "BATCH_SIZE", 3)
+    monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.BATCH_SIZE", 3)
     batch = [keyed(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
 
     assert enqueue(*batch) == [(NEW, 1)] * 10
@@ -509,7 +509,7 @@ def test_a_job_that_another_app_protects_stays_the_keys_generation():
     cancel([job_id], using="default", now=NOW)
     Invoice.objects.create(job_id=job_id)
     assert prune_at(9) == 0
-    assert retention.forget(using="default", now=after(9)) == 0
+    assert retention.prune_keys(using="default", now=after(9)) == 0
 
     assert requeue([job_id], using="default", now=after(10)) == {job_id: RequeueResult.REQUEUED}
     assert enqueue(window="unfinished") == [(RETURN, 1)]
@@ -550,8 +550,8 @@ def test_a_key_is_forgotten_by_its_own_window(window, at, forgotten):
     settle()
     prune_at(9)
 
-    assert retention.forgettable(using="default", now=after(at)) == forgotten
-    assert retention.forget(using="default", now=after(at)) == forgotten
+    assert retention.count_prunable_keys(using="default", now=after(at)) == forgotten
+    assert retention.prune_keys(using="default", now=after(at)) == forgotten
     assert Key.objects.count() == 1 - forgotten
     if forgotten:
         assert enqueue(window=window, now=after(at)) == [(NEW, 1)]
@@ -567,10 +567,10 @@ def test_no_key_is_forgotten_while_a_job_of_it_is_left():
     assert prune_at(9, keep_dead=None) == 1
     assert remembered().settled_as == JobState.SUCCEEDED
 
-    assert retention.forget(using="default", now=after(99)) == 0
-    assert retention.forget_idle(1.0, using="default", now=after(99)) == 0
+    assert retention.prune_keys(using="default", now=after(99)) == 0
+    assert retention.prune_idle_keys(1.0, using="default", now=after(99)) == 0
     assert prune_at(99) == 1
-    assert retention.forget(using="default", now=after(99)) == 1
+    assert retention.prune_keys(using="default", now=after(99)) == 1
 
 
 def test_the_longest_window_of_those_who_used_a_key_counts():
@@ -593,41 +593,41 @@ def test_for_ever_ends_only_for_keys_that_nobody_asks_for():
     enqueue(key="b", now=after(DAY))
 
     idle = {"idle_for": DAY, "using": "default"}
-    assert retention.forget_idle(**idle, now=after(DAY - 1)) == 0
-    assert retention.forgettable(**idle, now=after(DAY)) == 1
-    assert retention.forget_idle(**idle, now=after(DAY)) == 1
+    assert retention.prune_idle_keys(**idle, now=after(DAY - 1)) == 0
+    assert retention.count_prunable_keys(**idle, now=after(DAY)) == 1
+    assert retention.prune_idle_keys(**idle, now=after(DAY)) == 1
     assert sorted(Key.objects.values_list("key", flat=True)) == ["b", "c"]
     # A window of its own is kept, and ends like any other.
-    assert retention.forget_idle(**idle, now=after(DAY * 30)) == 2
+    assert retention.prune_idle_keys(**idle, now=after(DAY * 30)) == 2
 
 
 def test_slices(monkeypatch):
-    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(5)))
     for _ in range(5):
         settle()
     prune_at(9)
 
-    assert retention.forget(limit=3, using="default", now=after(9)) == 3
-    assert retention.forget_idle(1.0, using="default", now=after(9)) == 2
+    assert retention.prune_keys(limit=3, using="default", now=after(9)) == 3
+    assert retention.prune_idle_keys(1.0, using="default", now=after(9)) == 2
 
 
 def test_workers_forget_by_themselves(monkeypatch):
     """With the jobs, slice by slice; a full slice is followed by the next at once."""
-    monkeypatch.setattr(retention, "forget", partial(retention.forget, limit=2))
-    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "prune_keys", partial(retention.prune_keys, limit=2))
+    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
     enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(3)))
     for _ in range(3):
         settle()
     worker = chores(keep_done=1.0, keep_dead=1.0, keep_received=None)
 
-    assert [worker.do(PRUNE) for _ in range(3)] == [True, False, False]
+    assert [worker.run_batch(PRUNE) for _ in range(3)] == [True, False, False]
     assert not Key.objects.exists()
 
 
 def test_what_is_found_is_held_slice_by_slice(monkeypatch):
     """No statement grows with the batch."""
-    monkeypatch.setattr(key_rows, "BATCH", 2)
+    monkeypatch.setattr(key_rows, "BATCH_SIZE", 2)
     jobs = [keyed(f"k{number}") for number in range(5)]
     enqueue(*jobs)
 
@@ -675,13 +675,13 @@ def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(mon
     first = land().job_id
     cancel([first], using="default", now=NOW)
     second = land(on_conflict="new_generation", max_attempts=1).job_id
-    taken, lock = take(), key_locks.lock
+    taken, lock = take(), key_locks.insert_or_lock
 
     def lock_late(rows, using):
         lock(rows, using)
         send(report(taken, FAILED), now=NOW)
 
-    monkeypatch.setattr(key_locks, "lock", lock_late)
+    monkeypatch.setattr(key_locks, "insert_or_lock", lock_late)
     told = requeue([first, second], using="default", now=NOW)
 
     assert told == {first: RequeueResult.KEY_BUSY, second: RequeueResult.REQUEUED}

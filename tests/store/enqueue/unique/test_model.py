@@ -15,14 +15,19 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from django_backwave.core.actions import RequeueResult
 from django_backwave.core.keys import OnConflict
 from django_backwave.core.outcome import Failed, Released, Snoozed, Succeeded
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.enqueue.unique import keys as store
 from django_backwave.store.enqueue.unique import result
-from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.maintenance.expire import expire
-from django_backwave.store.maintenance.retention import forget, forget_idle, forgettable, prune
+from django_backwave.store.maintenance.retention import (
+    count_prunable_keys,
+    prune,
+    prune_idle_keys,
+    prune_keys,
+)
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import ERROR, LEASE, NOW, report, send
 from tests.store.generations import keyed, take
@@ -202,7 +207,7 @@ class Keys(RuleBasedStateMachine):
         run, taken = next(iter(self.running.values()))
         begun = begun or not isinstance(outcome, Released)
         [verdict] = send(report(taken, outcome, started_after=1.0 if begun else None), now=self.now)
-        if verdict is Verdict.STALE:
+        if verdict is SettleVerdict.STALE:
             return  # its lease has lapsed, and a sweep is to come
         del self.running[run.job_id]
         run.begun = run.begun or begun
@@ -262,8 +267,8 @@ class Keys(RuleBasedStateMachine):
     @rule()
     def forget(self):
         gone = [key for key, work in self.known.items() if work.is_gone and work.is_over(self.now)]
-        assert forgettable(using="default", now=self.now) == len(gone)
-        assert forget(using="default", now=self.now) == len(gone)
+        assert count_prunable_keys(using="default", now=self.now) == len(gone)
+        assert prune_keys(using="default", now=self.now) == len(gone)
         for key in gone:
             del self.known[key]
 
@@ -275,7 +280,7 @@ class Keys(RuleBasedStateMachine):
             for key, work in self.known.items()
             if work.is_gone and (None in work.until or work.is_over(self.now)) and work.used <= since
         ]
-        assert forget_idle(seconds, using="default", now=self.now) == len(gone)
+        assert prune_idle_keys(seconds, using="default", now=self.now) == len(gone)
         for key in gone:
             del self.known[key]
 
@@ -285,7 +290,7 @@ class Keys(RuleBasedStateMachine):
     def the_rows_are_those_of_the_model(self):
         runs = [run for key in self.known for run in self.runs(key) if not run.pruned]
         waiting = [run for run in runs if run.state is JobState.WAITING]
-        while any(run.after for run in runs) and Sweeper().sweep(using="default", now=self.now).more:
+        while any(run.after for run in runs) and LatchSweeper().sweep(using="default", now=self.now).more:
             pass
         for older in (older for run in waiting for older in run.after):
             if older.state in PENDING and older.begun:

@@ -55,7 +55,7 @@ def delete_old(*, using="default"):
 def sweep_away(*, using="default"):
     """Prune, then forget, as a worker does."""
     delete_old(using=using)
-    retention.forget(using=using, now=after(9))
+    retention.prune_keys(using=using, now=after(9))
 
 
 # Enqueue against enqueue.
@@ -228,7 +228,7 @@ def test_what_was_found_before_its_start_cannot_start_before_the_commit(on_confl
 @pytest.mark.only_on("mysql")
 def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
     """In a stricter level than Django's the transaction goes on seeing a job that has not begun."""
-    monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.PAUSES", (0.0,))
+    monkeypatch.setattr("django_backwave.store.enqueue.unique.generations.LOCK_RETRY_SECONDS", (0.0,))
     enqueue()
     with second_connection() as old:
         with connections[old].cursor() as cursor:
@@ -354,11 +354,11 @@ def test_forgetting_passes_over_a_key_that_is_held():
     with transaction.atomic():
         assert enqueue(key="c", window="unfinished") == [(NEW, 2)]
         with second_connection() as other:
-            assert retention.forget(using=other, now=after(9)) == 4
-            assert retention.forget_idle(0.0, using=other, now=after(9)) == 0
+            assert retention.prune_keys(using=other, now=after(9)) == 4
+            assert retention.prune_idle_keys(0.0, using=other, now=after(9)) == 0
 
     assert remembered("c").generation == 2
-    assert retention.forget(using="default", now=after(9)) == 0
+    assert retention.prune_keys(using="default", now=after(9)) == 0
 
 
 def test_an_enqueue_behind_an_open_prune_knows_how_it_ended():
@@ -375,7 +375,7 @@ def test_an_enqueue_behind_an_open_forget_begins_anew():
     settle()
     delete_old()
 
-    told = behind(lambda other: retention.forget(using=other, now=NOW), enqueue)
+    told = behind(lambda other: retention.prune_keys(using=other, now=NOW), enqueue)
 
     assert told == [(NEW, 1)]
     assert generations() == [(1, JobState.READY)]
