@@ -1,7 +1,6 @@
-"""Writes what a release stores into `tests/kept/VERSION/`. Run it once for each release, with its code:
+"""Writes what a release stores into `tests/kept/VERSION/`. Run it once, on the release's commit:
 
-    git archive COMMIT django_backwave | tar -x -C /tmp/release
-    PYTHONPATH=/tmp/release:. .venv/bin/python -P -m tests.kept VERSION
+    .venv/bin/python -m tests.kept VERSION
 
 It adds the files that are missing. Those that exist must go on loading, so it never replaces one.
 """
@@ -12,7 +11,6 @@ import os
 import pickle
 import sys
 from datetime import UTC, datetime
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest import mock
@@ -71,9 +69,7 @@ with TemporaryDirectory() as scratch:
     django.setup()
     folder = Path(__file__).with_name(sys.argv[1])
     folder.mkdir(exist_ok=True)
-    makers = {"database.jsonl": database, "values.json": values}
-    if find_spec("django_backwave.contrib.celery"):  # since 0.3
-        makers["celery.jsonl"] = chain
+    makers = {"database.jsonl": database, "values.json": values, "celery.jsonl": chain}
     for name, make in makers.items():
         if not (file := folder / name).exists():
             file.write_text(make())

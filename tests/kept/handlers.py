@@ -3,9 +3,7 @@
 from decimal import Decimal
 
 import django_backwave
-from django_backwave import GiveUp, __version__, job
-
-HAS_KEEP = tuple(map(int, __version__.split(".")[:2])) >= (0, 5)
+from django_backwave import GiveUp, job
 
 
 @job(takes_context=True)
@@ -24,57 +22,55 @@ def refuse(label):
     raise GiveUp("no use")
 
 
-if hasattr(django_backwave, "Limit"):  # 0.1.0 imports this module too
+@job(limit=django_backwave.Limit("kept-crm", at_once=1, starts=1, per=60, each="tenant:{tenant}"))
+def call(label, tenant):
+    return label
 
-    @job(limit=django_backwave.Limit("kept-crm", at_once=1, starts=1, per=60, each="tenant:{tenant}"))
-    def call(label, tenant):
-        return label
 
-    @job
-    def alarm(job_id):
-        return "alarm"
+@job
+def alarm(job_id):
+    return "alarm"
 
-    @job(on_dead_letter=alarm)
-    def refuse_loudly(label):
+
+@job(on_dead_letter=alarm)
+def refuse_loudly(label):
+    raise GiveUp("no use")
+
+
+@job(takes_context=True, steps=["charge", "approved", "paid"])
+def process(context, label):
+    context.step("charge", str, label)
+    return context.receive("approved", timeout=1800)
+
+
+@job(queue_name="billing", key="invoice:{number}", unique_for="unless_failed")
+def invoice(label, number, *, works=True):
+    if not works:
         raise GiveUp("no use")
+    return label
 
 
-if hasattr(django_backwave, "send_event"):  # since 0.3
-
-    @job(takes_context=True, steps=["charge", "approved", "paid"])
-    def process(context, label):
-        context.step("charge", str, label)
-        return context.receive("approved", timeout=1800)
+@job(queue_name="billing", key="bill:{payer}")
+def bill(label, payer):
+    return label
 
 
-if hasattr(django_backwave, "Step"):  # since 0.4
-
-    @job(queue_name="billing", key="invoice:{number}", unique_for="unless_failed")
-    def invoice(label, number, *, works=True):
-        if not works:
-            raise GiveUp("no use")
-        return label
-
-    @job(queue_name="billing", key="bill:{payer}")
-    def bill(label, payer):
-        return label
-
-    @job(queue_name="billing", takes_context=True, steps=["price", "yes", "no", "filed"], types=[Decimal])
-    def quote(context, label):
-        price = context.step("price", Decimal, "1.50")
-        answer, by = context.receive_any("yes", "no", timeout=1800)
-        context.receive("filed", timeout=1800)
-        return [repr(price), answer, by]
+@job(queue_name="billing", takes_context=True, steps=["price", "yes", "no", "filed"], types=[Decimal])
+def quote(context, label):
+    price = context.step("price", Decimal, "1.50")
+    answer, by = context.receive_any("yes", "no", timeout=1800)
+    context.receive("filed", timeout=1800)
+    return [repr(price), answer, by]
 
 
-if HAS_KEEP:
-    # The story gives it `keep=0`. Here that would change the prunes of all other tests.
-    @job(queue_name="search", key="reset:{user}")
-    def reset(label, user):
-        return label
+# The story gives it `keep=0`. Here that would change the prunes of all other tests.
+@job(queue_name="search", key="reset:{user}")
+def reset(label, user):
+    return label
 
-    @job(queue_name="search", key="index:{product}", on_conflict="replace", unique_for="pending")
-    def index(label, product, *, works=True):
-        if not works:
-            raise OSError("no answer")
-        return label
+
+@job(queue_name="search", key="index:{product}", on_conflict="replace", unique_for="pending")
+def index(label, product, *, works=True):
+    if not works:
+        raise OSError("no answer")
+    return label

@@ -24,30 +24,22 @@ HOUR = timedelta(hours=1)
 
 def tell(clock):
     """Write the rows, under an open virtual clock."""
-    newer = hasattr(django_backwave, "Limit")
     with mock.patch.object(loop, "new_name", return_value=WORKER):
-        if handlers.HAS_KEEP:
-            handlers.reset.enqueue("secret", 7)
-            run_jobs()
-        if newer:
-            _schedules(clock)
+        handlers.reset.enqueue("secret", 7)
+        run_jobs()
+        _schedules(clock)
         _jobs(clock)
-        if hasattr(django_backwave, "send_event"):  # since 0.3
-            _steps()
-        if newer:
-            _limits()
-            _children(clock)
-            _messages()
-            _tally(clock)
-        if hasattr(django_backwave.models, "Log"):  # since 0.4
-            _log_and_alert(clock)
-            _newer_keys()
-            _newer_steps()
-        if hasattr(django_backwave.models, "JobSequence"):  # since 0.6
-            _sequences(clock)
-        _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
-        if handlers.HAS_KEEP:
-            _a_deletion_and_a_replacement()
+        _steps()
+        _limits()
+        _children(clock)
+        _messages()
+        _tally(clock)
+        _log_and_alert(clock)
+        _newer_keys()
+        _newer_steps()
+        _sequences(clock)
+        _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
+        _a_deletion_and_a_replacement()
 
 
 def declare():
@@ -164,8 +156,7 @@ def _messages():
         publish("shop", "stock.changed", {"number": number}, sequence="article:7")
     with transaction.atomic():
         django_backwave.first_time("bank", "payment-7")
-    if hasattr(heartbeat, "register_consumer"):  # since 0.3
-        heartbeat.register_consumer("shop-1:8:c", queues=["bank"], busy_for=1, unacked=0, using="default")
+    heartbeat.register_consumer("shop-1:8:c", queues=["bank"], busy_for=1, unacked=0, using="default")
 
 
 def _tally(clock):

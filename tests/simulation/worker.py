@@ -189,7 +189,7 @@ class Process:
     @property
     def idle(self) -> bool:
         """Whether it holds nothing and has nothing under way."""
-        return self.driver._attempts.idle and not (self._pumping or self._commands or self.running)
+        return self.driver._attempts.is_idle and not (self._pumping or self._commands or self.running)
 
     def feed(self, event: Event) -> None:
         """Step the driver, and see to its commands."""
