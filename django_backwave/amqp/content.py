@@ -96,8 +96,8 @@ def decompress(data: bytes, name: str) -> bytes:
         raise ValueError(f"The message says that its body is {name}, but it is not: {error}.") from None
     if len(plain) > MAX_DECOMPRESSED_BYTES:
         raise ValueError(
-            f"The message's body unpacks to more than {MAX_DECOMPRESSED_BYTES // 2**20} MiB. Unpack message.raw in "
-            "pieces, or send less."
+            f"The message's body unpacks to more than {MAX_DECOMPRESSED_BYTES // 2**20} MiB. "
+            "Unpack message.raw in pieces, or send less."
         )
     return plain
 

@@ -44,8 +44,8 @@ def check_plain_function(function: Any, what: str) -> None:
             return
         if any(is_lazy(layer) for is_lazy in _LAZY_FUNCTION_TESTS):
             raise InvalidJob(
-                f"{what} must be a plain function, but {dotted_path(layer)} is a coroutine function or a generator, "
-                f"so its body would never run. {_REMEDY}"
+                f"{what} must be a plain function, but {dotted_path(layer)} is a coroutine function or a "
+                f"generator, so its body would never run. {_REMEDY}"
             )
         if _may_run_coroutines(layer):
             return
@@ -91,8 +91,8 @@ def reject_lazy_result(returned: Any, handler: Any) -> None:
         for each in filter(inspect.iscoroutine, lazy):
             each.close()  # otherwise Python would also warn that it was never awaited
         raise InvalidOutput(
-            f"{dotted_path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, so the message was "
-            f"not applied. {_REMEDY}"
+            f"{dotted_path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, "
+            f"so the message was not applied. {_REMEDY}"
         )
 
 

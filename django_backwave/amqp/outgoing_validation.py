@@ -127,7 +127,8 @@ def _body_as_text(body: Any, content_type: str) -> str:
     as_json = is_json(content_type)
     if not (as_json or isinstance(body, str)):
         raise InvalidMessage(
-            f"A message's body must be a string or bytes for the type {content_type!r}, got {short_repr(body)}."
+            f"A message's body must be a string or bytes for the type {content_type!r}, "
+            f"got {short_repr(body)}."
         )
     plain = _to_plain_json(body, "body")
     if as_json and isinstance(plain, str) and _is_json_document(plain):
@@ -158,7 +159,8 @@ def _check_short_string(value: Any, what: str) -> str:
         or len(text := _to_plain_json(value, what).encode()) > MAX_SHORT_STRING_BYTES
     ):
         raise InvalidMessage(
-            f"A message's {what} must be a string of at most {MAX_SHORT_STRING_BYTES} bytes, got {short_repr(value)}."
+            f"A message's {what} must be a string of at most {MAX_SHORT_STRING_BYTES} bytes, "
+            f"got {short_repr(value)}."
         )
     return str(text.decode())
 
@@ -190,8 +192,8 @@ def _check_expiration(value: Any, what: str) -> int | None:
         return None
     if (seconds := seconds_in_range(value, below=LONGEST_EXPIRATION.total_seconds())) is None:
         raise InvalidMessage(
-            f"A message's {what} must be seconds or a timedelta, from 0 to 10 years, got {short_repr(value)}. "
-            "For AMQP's '60000', write 60."
+            f"A message's {what} must be seconds or a timedelta, from 0 to 10 years, "
+            f"got {short_repr(value)}. For AMQP's '60000', write 60."
         )
     return round(seconds * 1000)
 
@@ -214,12 +216,13 @@ def _check_headers(given: Any, _: str) -> dict[str, Any] | None:
     for name in headers.keys() & {"CC", "BCC"}:
         if not isinstance(headers[name], list):
             raise InvalidMessage(
-                f"RabbitMQ reads the header {name} as a list of routing keys, got {short_repr(headers[name])}. "
-                "Pass a list, or choose another name."
+                f"RabbitMQ reads the header {name} as a list of routing keys, "
+                f"got {short_repr(headers[name])}. Pass a list, or choose another name."
             )
     if (size := len(encode_json(headers).encode())) > MAX_HEADERS_BYTES:
         raise InvalidMessage(
-            f"A message's headers may be {MAX_HEADERS_BYTES:,} bytes of JSON, got {size:,}. Move data to the body."
+            f"A message's headers may be {MAX_HEADERS_BYTES:,} bytes of JSON, got {size:,}. "
+            "Move data to the body."
         )
     return headers or None
 

@@ -180,7 +180,8 @@ def _check_size(message: Outbound, most: int) -> int:
     size = len(encode_json(message.stored()).encode()) - len(message.id) + _MESSAGE_ID_BYTES
     if size + _PAYLOAD_OVERHEAD_BYTES > most:
         raise InvalidMessage(
-            f"The message for {short_repr(message.routing_key)} takes {size + _PAYLOAD_OVERHEAD_BYTES:,} bytes, more than "
-            f"{most:,}. Store the data elsewhere and send its key, or raise BACKWAVE['MAX_PAYLOAD']."
+            f"The message for {short_repr(message.routing_key)} takes {size + _PAYLOAD_OVERHEAD_BYTES:,} "
+            f"bytes, more than {most:,}. Store the data elsewhere and send its key, "
+            "or raise BACKWAVE['MAX_PAYLOAD']."
         )
     return size

@@ -171,7 +171,8 @@ def on_message[Function: Handler](
         known = _receivers.get(queue)
         if known and handler_validation.dotted_path(known.handler) != handler_validation.dotted_path(handler):
             raise DuplicateJobName(
-                f"The broker queue {queue!r} has two handlers, {handler_validation.dotted_path(known.handler)} and "
+                f"The broker queue {queue!r} has two handlers, "
+                f"{handler_validation.dotted_path(known.handler)} and "
                 f"{handler_validation.dotted_path(handler)}. Keep one, and let it call both functions."
             )
         task = builtin_job(RECEIVE + queue, INBOX, atomic=True, **given)(_make_receive_job(queue))

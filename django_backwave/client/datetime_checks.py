@@ -26,8 +26,8 @@ def end_of_wait(length: Any, now: datetime, what: str) -> datetime:
             raise InvalidStep(f"{error} Start from django.utils.timezone.now().") from None
     if (seconds := seconds_in_range(length, least=-MAX_SECONDS, below=MAX_SECONDS)) is None:
         raise InvalidStep(
-            f"{what} must be less than {MAX_SECONDS:,} seconds, a timedelta or a datetime, got {short_repr(length)}. "
-            "For example: timedelta(days=7)."
+            f"{what} must be less than {MAX_SECONDS:,} seconds, a timedelta or a datetime, "
+            f"got {short_repr(length)}. For example: timedelta(days=7)."
         )
     return now + timedelta(seconds=seconds)
 
@@ -53,7 +53,8 @@ def normalize_expiry(
     at = _in_utc(expires, f"expires of {where}")
     if run_after is not None and at <= run_after:
         raise InvalidJob(
-            f"expires of {where} must be later than run_after, or the job never runs; got {short_repr(expires)}."
+            f"expires of {where} must be later than run_after, or the job never runs; "
+            f"got {short_repr(expires)}."
         )
     return at
 
@@ -102,5 +103,6 @@ def _in_utc(value: datetime, what: str) -> datetime:
         return to_utc(value)
     except (OverflowError, ValueError):
         raise InvalidJob(
-            f"{what} must be a datetime that exists in UTC, between the years 1 and 9999; got {short_repr(value)}."
+            f"{what} must be a datetime that exists in UTC, between the years 1 and 9999; "
+            f"got {short_repr(value)}."
         ) from None

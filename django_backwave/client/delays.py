@@ -21,8 +21,8 @@ def check_delay(task: BackWaveTask, delay: timedelta) -> timedelta | None:
     what = f"run_after of {task.module_path}"
     if task.json_only:
         raise InvalidJob(
-            f"{what} must be a datetime, got {payload.short_repr(delay)}, because Django's @task takes no other. "
-            "Add the timedelta to django.utils.timezone.now(), or define the function with @job."
+            f"{what} must be a datetime, got {payload.short_repr(delay)}, because Django's @task takes no "
+            "other. Add the timedelta to django.utils.timezone.now(), or define the function with @job."
         )
     if delay.total_seconds() > MAX_SECONDS:
         raise InvalidJob(f"{what} must be at most {MAX_SECONDS:,} seconds, got {payload.short_repr(delay)}.")

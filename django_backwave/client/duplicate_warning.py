@@ -30,8 +30,8 @@ def warn(task: AnyTask, job: NewJob, landed: EnqueueResult, found: JobResult) ->
     prefix = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
     if found.state in GIVEN_UP:
         text = (
-            f"{prefix}, which is {found.state.label}. {_remedy_text(task, job.intent.window, found)} If such a "
-            "job should just end, list its error in discard_on."
+            f"{prefix}, which is {found.state.label}. {_remedy_text(task, job.intent.window, found)} If such "
+            "a job should just end, list its error in discard_on."
         )
         mistakes.warn("failed_key", job.name, text, about=found.id)
     elif other := _other_tenant_warning(job, found):

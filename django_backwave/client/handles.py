@@ -121,7 +121,8 @@ class JobHandle:
         if result.schema != self.schema:
             raise SchemaMismatch(
                 f"Job {self} now has the schema {short_repr(result.schema)}, but this handle has "
-                f"{short_repr(self.schema)}: the job was replaced. Use the handle of the enqueue that did it.",
+                f"{short_repr(self.schema)}: the job was replaced. "
+                "Use the handle of the enqueue that did it.",
                 result.schema,
                 (self.schema,),
             )

@@ -49,8 +49,8 @@ def check_step_word(word: Any, what: str) -> str:
     text = check_short_string(word, what, STEP_LENGTH, 'For example: "approved".')
     if ":" in text or "/" in text:
         raise InvalidJob(
-            f"{what} must have neither a colon nor a slash, got {short_repr(word)}. Write the word alone: only "
-            'the handler adds a suffix, as in "mail:7".'
+            f"{what} must have neither a colon nor a slash, got {short_repr(word)}. Write the word alone: "
+            'only the handler adds a suffix, as in "mail:7".'
         )
     return text
 

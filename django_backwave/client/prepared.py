@@ -138,8 +138,8 @@ class PreparedEnqueue:
             ) from error
         if not is_intact:
             raise InvalidJob(
-                f"{prepared!r} of version {short_repr(version)} was changed after dumps(), or is not of version "
-                f"{VERSION}. Prepare another one."
+                f"{prepared!r} of version {short_repr(version)} was changed after dumps(), "
+                f"or is not of version {VERSION}. Prepare another one."
             )
         return prepared
 
@@ -201,6 +201,7 @@ def _timeout_seconds(timeout: Any) -> float:
     seconds = seconds_in_range(timeout)
     if seconds is None or seconds > MAX_TIMEOUT_SECONDS:
         raise ValueError(
-            f"timeout must be from 0 to {MAX_TIMEOUT_SECONDS:,.0f} seconds or a timedelta, got {short_repr(timeout)}."
+            f"timeout must be from 0 to {MAX_TIMEOUT_SECONDS:,.0f} seconds or a timedelta, "
+            f"got {short_repr(timeout)}."
         )
     return seconds

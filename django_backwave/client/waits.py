@@ -82,7 +82,8 @@ def _timeout_seconds(timeout: Any) -> float | None:
     seconds = seconds_in_range(timeout)
     if seconds is None:
         raise ValueError(
-            f"timeout must be seconds from 0 or a timedelta, or None to wait for ever, got {short_repr(timeout)}."
+            "timeout must be seconds from 0 or a timedelta, or None to wait for ever, "
+            f"got {short_repr(timeout)}."
         )
     return seconds
 

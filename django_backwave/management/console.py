@@ -68,7 +68,8 @@ def _describe_action(action: str, fields: dict[str, object]) -> str:
     left_out = {"worker", *(("job", "name") if _has_job_fields(fields) else ())}
     text = action.replace("_", " ")
     if action == "attempt_ended":
-        text = f"{str(fields['outcome']).replace('_', ' ')} after {format_duration(float(str(fields['seconds'])))}"
+        outcome = str(fields["outcome"]).replace("_", " ")
+        text = f"{outcome} after {format_duration(float(str(fields['seconds'])))}"
         left_out |= {"outcome", "seconds", "queue"}
         if fields["attempt"] == "1":
             left_out.add("attempt")

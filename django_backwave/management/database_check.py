@@ -97,9 +97,9 @@ def require_worker_database(alias: str | None) -> str:
         lacking = thread.submit(_missing_schema_for_worker, using).result()
     if lacking:
         raise CommandError(
-            f"The worker's own connections to database {using!r} find no {join_first_names(lacking)}, though this "
-            "command's connection does: it has another schema. Keep the tables where a new connection finds "
-            "them. With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS."
+            f"The worker's own connections to database {using!r} find no {join_first_names(lacking)}, though "
+            "this command's connection does: it has another schema. Keep the tables where a new connection "
+            "finds them. With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS."
         )
     return using
 

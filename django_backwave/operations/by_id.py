@@ -233,9 +233,8 @@ def _run_in_each_shard[Result](
         take_sqlite_write_lock(using)
         return ResultsById(operation(ids, using=using))
     found = placement.group_by_database(ids)
-    cross_shard.refuse_foreign_transactions(
-        found
-    )  # the caller can't tell from the ids which shards need a transaction
+    # The caller can't tell from the ids which shards need a transaction.
+    cross_shard.refuse_foreign_transactions(found)
     return ResultsById(
         item for alias, shard_ids in found.items() for item in operation(shard_ids, using=alias).items()
     )

@@ -45,7 +45,8 @@ def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
         code[name], known = LimitRule(False, LimitNumbers()), True
     if not known:
         raise InvalidJob(
-            f"There is no limit named {short_repr(typed)}. {_unknown_limit_advice(name, nearest, {*code, *stored})}"
+            f"There is no limit named {short_repr(typed)}. "
+            f"{_unknown_limit_advice(name, nearest, {*code, *stored})}"
         )
     if each is not None and not (stored[name] if name in stored else code[name].each):
         raise InvalidJob(f"The limit {name!r} counts for all tenants together. Leave out each.")

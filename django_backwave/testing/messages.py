@@ -105,7 +105,7 @@ def _find_receiver(handler: Handler | str) -> Receiver:
     if len(found) != 1:
         queues = ", ".join(repr(each.queue) for each in found or declared().values()) or "none"
         raise ValueError(
-            f"receive() needs the handler of one broker queue, or that queue's name, got {short_repr(handler)}. "
-            f"There are: {queues}."
+            "receive() needs the handler of one broker queue, or that queue's name, "
+            f"got {short_repr(handler)}. There are: {queues}."
         )
     return found[0]

@@ -54,9 +54,8 @@ class ClockWatch:
         runtime, now, begins = self._runtime, clock.monotonic(), not self.is_under_way
         if now < self._next_at or (begins and not self._needs_scan):
             return False
-        self._next_at = (
-            now + SCAN_INTERVAL_SECONDS
-        )  # set first, so that a failing batch doesn't fail every sweep
+        # Set this first, so that a failing batch doesn't fail every sweep.
+        self._next_at = now + SCAN_INTERVAL_SECONDS
         count = self._rewinder.step(using=runtime.using)
         self._needs_scan &= not begins
         if self.is_under_way:

@@ -202,9 +202,8 @@ class SignalSender:
         for alias, cache in self._caches.items():
             caches[alias] = cache  # in this context only
         connect_timeout.slot.set(self._slot)
-        safeguards.current_attempt.set(
-            ("", None)
-        )  # a receiver's transactions don't belong to the handler's attempt
+        # A receiver's transactions don't belong to the handler's attempt.
+        safeguards.current_attempt.set(("", None))
         with self._cleanup, connect_timeout.override(_AHEAD_OF_HANDLERS):
             return function()
 

@@ -60,9 +60,9 @@ class MultiWriterCheck:
                 logging.WARNING,
                 "action=several_writers cluster=galera commits=%s: %s",
                 count,
-                f"other nodes commit too. If they write to this database, {MULTI_WRITER_RISK}. {SINGLE_NODE_ADVICE}",
+                f"other nodes commit too. If they write to this database, {MULTI_WRITER_RISK}. "
+                f"{SINGLE_NODE_ADVICE}",
             )
         elif after and (before is None or before.epoch != after.epoch):
-            self._due_at = (
-                clock.monotonic() + cluster.MIN_SAMPLE_SECONDS
-            )  # this was the first sample, so check again soon
+            # This was the first sample, so check again soon.
+            self._due_at = clock.monotonic() + cluster.MIN_SAMPLE_SECONDS

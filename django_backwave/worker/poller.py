@@ -163,9 +163,8 @@ class Poller(Watched):
         sent = [command] if combined is None else [command, combined]
         sent_at = clock.monotonic()  # the driver measures leases and a scan's duration from this time
         try:
-            self._failover.connect_and_check(
-                connections[self._runtime.using]
-            )  # connects, and checks for lost commits
+            # Connect, and check for lost commits.
+            self._failover.connect_and_check(connections[self._runtime.using])
             if isinstance(command, Settle) and combined is not None:
                 events = self._settle_and_claim(command, combined, sent_at)
             else:

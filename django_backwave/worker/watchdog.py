@@ -57,9 +57,8 @@ class Watchdog:
         self._is_single_writer = not has_row_locks(runtime.using)
         self._touched_at = -TOUCH_INTERVAL_SECONDS
         self._checked_at = self._memory_checked_at = clock.monotonic()
-        self._silence_counts_from: dict[
-            Watched, float
-        ] = {}  # a thread's silence counts from here at the earliest
+        # A thread's silence counts from here at the earliest.
+        self._silence_counts_from: dict[Watched, float] = {}
         self.is_over_memory_limit = False
         self.failed = False  # the worker must exit with an error code
 
@@ -104,9 +103,8 @@ class Watchdog:
             clock.monotonic(),
             2 * statement_timeout_for(self._runtime.options.lease) + SILENCE_MARGIN_SECONDS,
         )
-        if (
-            now - self._checked_at > SILENCE_MARGIN_SECONDS
-        ):  # the whole process was frozen, so the server is not to blame
+        if now - self._checked_at > SILENCE_MARGIN_SECONDS:
+            # The whole process was frozen, so the server is not to blame.
             self._silence_counts_from = dict.fromkeys(self._threads, now)
         self._checked_at = now
         for thread in self._threads:

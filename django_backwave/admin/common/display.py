@@ -196,7 +196,8 @@ def localize_timestamps(text: str) -> str:
 
     def localize(found: re.Match[str]) -> str:
         with suppress(ValueError, OverflowError):  # a name may only look like a timestamp
-            return f"{_to_local_time(to_project_datetime(datetime.fromisoformat(f'{found[1]}Z'))):%Y-%m-%d %H:%M:%S}"
+            local = _to_local_time(to_project_datetime(datetime.fromisoformat(f"{found[1]}Z")))
+            return f"{local:%Y-%m-%d %H:%M:%S}"
         return found[0]
 
     return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", localize, text)

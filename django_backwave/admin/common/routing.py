@@ -15,7 +15,8 @@ from django_backwave import conf, shards
 #: The apps for authentication, permissions and the admin log. Their routing must not change.
 _AUTH_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
 
-#: Inside ``using_database``, a 1-tuple with the earlier ``conf.block_database`` (which may be None). Otherwise None.
+#: Inside ``using_database``, a 1-tuple with the earlier ``conf.block_database`` (which may be None).
+#: Otherwise None.
 _original_choice: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
 
 

@@ -251,9 +251,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Apply a button on POST, then redirect back. A GET (after a login, for example) only redirects."""
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
-            with shards.in_database(
-                shards.alias_if_sharded(jobs_database())
-            ):  # explicit, as in the other operations
+            # Choose the database explicitly, as in the other operations.
+            with shards.in_database(shards.alias_if_sharded(jobs_database())):
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
             if has_changed:
                 messages.success(request, changed % {"name": status.row.name})

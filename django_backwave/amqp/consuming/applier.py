@@ -314,7 +314,8 @@ class MessageApplier[Delivery: Delivered]:
             is_new = self._store_as_job(delivery.message, id, cause, self._retry_during_outage)
         except Exception as error:
             self._leave(
-                f"{id or delivery.message.id or 'no id'} ({type(error).__name__}: {one_line_message(error):.200})"
+                f"{id or delivery.message.id or 'no id'} "
+                f"({type(error).__name__}: {one_line_message(error):.200})"
             )
             return None
         failpoint("hand over: committed")

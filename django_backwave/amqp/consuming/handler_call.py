@@ -25,9 +25,8 @@ def call_handler(receiver: Receiver, message: Message, id: str, around: Sequence
     name = receiver.task.job_name
 
     def within_hooks() -> None:
-        with stray_loops.restoring_running_loop(
-            name
-        ):  # clear a stray loop before the hooks end: they may query
+        # Clear a stray loop before the hooks end: they may query.
+        with stray_loops.restoring_running_loop(name):
             receiver.handle(message, id)
 
     using = receiver.database

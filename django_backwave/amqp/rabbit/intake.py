@@ -71,9 +71,8 @@ class Subscription:
             self._channel.basic_cancel(self._consumer, lambda _: None)
 
     def _on_open(self, channel: Any) -> None:
-        channel.add_on_cancel_callback(
-            self._start_consuming
-        )  # resubscribe, as when a queue's leader has moved
+        # Resubscribe after a cancel, as when a queue's leader has moved.
+        channel.add_on_cancel_callback(self._start_consuming)
         if self._declare:
             channel.queue_declare(
                 self.queue, durable=True, arguments=QUEUE_ARGUMENTS, callback=self._on_queue_declared

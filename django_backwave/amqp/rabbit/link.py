@@ -65,9 +65,8 @@ class RabbitLink(Link):
                 [answer] = alone.send([message], until=until, waits=waits)
                 if isinstance(answer, BrokenOff):
                     alone.stop()
-                    alone = self._open_separate_sender(
-                        until
-                    )  # if this can't connect either, the cause was an outage
+                    # If a new sender can't connect either, the cause was an outage.
+                    alone = self._open_separate_sender(until)
                     answer = alone.outage_error or self._mark_as_poison(message, answer)
                 answers[number] = answer
         finally:

@@ -37,9 +37,8 @@ def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str)
     with write_transaction(using):
         [landed] = keys.enqueue([flush], using=using)
         if landed.admission is Admission.RETURN and first_message(sequence, using=using) is None:
-            flush_now(
-                [flush], using=using
-            )  # the existing flush may be waiting to retry a message that is gone
+            # The existing flush may be waiting to retry a message that is gone.
+            flush_now([flush], using=using)
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
         failpoint("outgoing: row written")
 

@@ -98,7 +98,7 @@ def parse_types(value: Any, what: str) -> tuple[type, ...]:
         if not is_built_in and not objects.is_declarable(kind):
             raise InvalidJob(
                 f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, and for the "
-                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(kind)}. Take "
-                "it out: models need no declaration, and other classes can't be stored."
+                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(kind)}. "
+                "Take it out: models need no declaration, and other classes can't be stored."
             )
     return tuple(value)

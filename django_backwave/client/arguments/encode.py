@@ -98,8 +98,8 @@ class TagEncoder:
             return self._encode_key(value) if place is None else self._encode_loosely(value, 0)
         except (TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
-                f"The payload of {self._task.module_path} is far more than {self._max_bytes:,} bytes of JSON. "
-                "Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
+                f"The payload of {self._task.module_path} is far more than {self._max_bytes:,} bytes of "
+                "JSON. Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
             ) from None
         except (TypeError, ValueError) as error:
             label = f"args[{place}]" if isinstance(place, int) else f"kwargs[{short_repr(place)}]"

@@ -117,9 +117,9 @@ def _group_by_model(references: Iterable[Reference]) -> list[tuple[type[Model], 
 def _deleted_placeholder(reference: Reference, alias: str) -> Model:
     def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
         raise RowGone(
-            f"{row._meta.label} with the primary key {short_repr(reference.pk)} was deleted after the job had "
-            "begun its steps, and only its primary key is left. Let an earlier step return the fields that "
-            "you need."
+            f"{row._meta.label} with the primary key {short_repr(reference.pk)} was deleted after the job "
+            "had begun its steps, and only its primary key is left. "
+            "Let an earlier step return the fields that you need."
         )
 
     row = reference._replace(alias=alias).deferred_instance()

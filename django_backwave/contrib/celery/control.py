@@ -303,8 +303,9 @@ def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
         return []
     if method not in _REPLY_BUILDERS or command.get("pattern"):
         raise NotSupported(
-            f"backwave:// has no remote command {method!r}{' with a pattern' if method in _REPLY_BUILDERS else ''}. "
-            f"It has: {', '.join(_REPLY_BUILDERS)}. Use the admin, or django_backwave.operations."
+            "backwave:// has no remote command "
+            f"{method!r}{' with a pattern' if method in _REPLY_BUILDERS else ''}. It has: "
+            f"{', '.join(_REPLY_BUILDERS)}. Use the admin, or django_backwave.operations."
         )
     if method == "revoke":
         revoke(**arguments)

@@ -35,9 +35,8 @@ def record_sent_task(task_id: object) -> None:
 def _warn_if_sent_elsewhere(sender: str, headers: dict[str, Any], **_: Any) -> None:
     if headers.get("id") in _thread_state.sent_task_ids or sender.startswith("celery."):
         return
-    if _uses_old_broker_on_purpose() or project.broker_schemes(project.app()) == {
-        "memory://"
-    }:  # tests often use memory://
+    # Tests often use memory://.
+    if _uses_old_broker_on_purpose() or project.broker_schemes(project.app()) == {"memory://"}:
         return
     if _is_project_task(sender):
         warn_once(
@@ -61,8 +60,8 @@ def _check_beat_on_start(sender: Any, **_: Any) -> None:
         _is_project_task(each.task) for each in sender.scheduler.schedule.values()
     ):
         raise SystemExit(
-            f"celery beat would send its tasks to {' or '.join(sorted(project.broker_schemes(sender.app)))}, so "
-            "backwave_worker would miss them. Remove the old broker from its command line (-b, --config), "
+            f"celery beat would send its tasks to {' or '.join(sorted(project.broker_schemes(sender.app)))}, "
+            "so backwave_worker would miss them. Remove the old broker from its command line (-b, --config), "
             "and from its environment (BROKER_URL, CELERY_BROKER, CELERY_BROKER_URL, "
             "CELERY_BROKER_WRITE_URL). Then run manage.py check there. To go back to that broker, silence "
             "the check django_backwave.E012."

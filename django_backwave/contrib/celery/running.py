@@ -194,9 +194,8 @@ class _TaskAttempt:
                 untraced_outcomes.report_timeout(self.request, error)
             if not self._rejection.requeue_requested:
                 self._give_up(error)
-            self._build_request(
-                TaskHistory(cut_off=True, requeued=past.requeued)
-            )  # Celery can't reuse the old request
+            # Celery can't reuse the old request.
+            self._build_request(TaskHistory(cut_off=True, requeued=past.requeued))
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._store_failure_and_give_up(
                 WorkerLostError(f"The task was lost or rejected {past.failures} times.")

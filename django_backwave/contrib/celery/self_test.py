@@ -120,9 +120,8 @@ def _expect(found: object, expected: object) -> None:
 
 def run() -> None:
     """Raise CommandError unless Celery behaves as this package expects."""
-    with (
-        _self_test_lock
-    ):  # a second worker in this process must not mute the signals of the first one's tasks
+    # A second worker in this process must not mute the signals of the first one's tasks.
+    with _self_test_lock:
         _run_once()
 
 
@@ -146,8 +145,8 @@ def _run_once() -> None:
     except Exception as error:
         raise CommandError(
             f"Celery {celery.__version__} failed the worker's self-test in its {part} ({error!r}), so tasks "
-            f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED_VERSIONS}". If you have such a '
-            "version, look for code that patches Celery."
+            f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED_VERSIONS}". '
+            "If you have such a version, look for code that patches Celery."
         ) from error
     finally:
         logging.disable(level)

@@ -108,9 +108,8 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
     requeued = store.read_marked_attempts(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
-            with shards.in_database(
-                shards.alias_if_sharded(using)
-            ):  # errbacks and a chord's body stay in the shard
+            # Errbacks and a chord's body stay in the shard.
+            with shards.in_database(shards.alias_if_sharded(using)):
                 _store_final_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # an unreachable result backend must not keep an operator from cancelling
             logger.exception(NOT_STORED_MESSAGE, job.pk)

@@ -29,9 +29,8 @@ class Permits:
 
     def give(self, count: int) -> None:
         """Allow the runner to start ``count`` followers. Call this before the batch is sent."""
-        _read_and_count(
-            self._worker_end.fileno(), _MAX_READ_BYTES
-        )  # drop the wakeup that ended the last batch
+        # Drop the wakeup that ended the last batch.
+        _read_and_count(self._worker_end.fileno(), _MAX_READ_BYTES)
         self._worker_end.send(bytes(count))
 
     def take_back(self) -> int:

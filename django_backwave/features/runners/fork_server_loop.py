@@ -82,9 +82,8 @@ def _spawn_fork_server(
         if locks is not None and locks.any_is_held():
             return
         _flush_streams()  # stream locks can't be inspected: if one is held, hang here and not in a runner
-        with signals.handling_stop_signals(
-            lambda *_: None
-        ):  # as with a runner, only the worker may stop this process
+        # As with a runner, only the worker may stop this process.
+        with signals.handling_stop_signals(lambda *_: None):
             os.setsid()
             os.dup2(devnull := os.open(os.devnull, os.O_RDWR), 0)
             if devnull:

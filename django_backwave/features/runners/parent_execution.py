@@ -189,9 +189,8 @@ class ParentExecution(Execution):
 
     def _wait_for_atomic_turn(self) -> None:
         """On SQLite, take turns with the worker's other atomic jobs, so that the heartbeat can write."""
-        self.slot_taken_at = (
-            clock.monotonic()
-        )  # don't count the runner's startup in this wait, or the job's duration
+        # Don't count the runner's startup in this wait, or in the job's duration.
+        self.slot_taken_at = clock.monotonic()
         if self._task.atomic:
             self._turn.enter_context(sqlite_writer_lock(self.using, self._check_while_waiting))
 
@@ -343,9 +342,8 @@ class ParentExecution(Execution):
 
     def _sync_stop_switch(self, runner: Runner) -> StopReason | None:
         """Synchronize the worker's and the runner's stop switches, and return the reason to stop."""
-        if (
-            self.is_committed
-        ):  # repeated at each poll, because a heartbeat mistakes the finished job for a lost one
+        # Repeated at each poll, because a heartbeat mistakes the finished job for a lost one.
+        if self.is_committed:
             self.switch.complete()
             # The driver drops the timeout after the success, so the handler could keep its slot forever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:

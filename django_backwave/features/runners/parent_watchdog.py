@@ -24,9 +24,8 @@ class ParentWatchdog:
 
     def __init__(self, inheritance: InheritedResources, *, is_fork: bool) -> None:
         self._worker, self._stack = inheritance.worker, inheritance.stack
-        self._life = (
-            ProcessWatch(self._worker) if is_fork else None
-        )  # a forked runner's parent is the fork server
+        # A forked runner's parent is the fork server.
+        self._life = ProcessWatch(self._worker) if is_fork else None
         # On systems without a signal to request a stack dump, the worker requests it on the shared page.
         self._page = SharedPage(inheritance.page) if system.STACK_SIGNAL is None else None
         self.switch: StopSwitch | None = None  # the stop switch of the running attempt

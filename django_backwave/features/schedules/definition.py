@@ -305,8 +305,8 @@ def _check_occurrence(schedule: Schedule) -> None:
         system.strftime(datetime(2000, 1, 1, tzinfo=UTC), pattern)
     except ValueError:
         raise InvalidSchedule(
-            f"This system's strftime doesn't know the format {short_repr(pattern)}. Use the codes that Python "
-            'documents, as in "day:%Y-%m-%d".'
+            f"This system's strftime doesn't know the format {short_repr(pattern)}. "
+            'Use the codes that Python documents, as in "day:%Y-%m-%d".'
         ) from None
     if parameter in schedule.kwargs:
         raise InvalidSchedule(f"The parameter {parameter!r} gets the occurrence. Take it out of kwargs.")
@@ -333,8 +333,8 @@ def _check_key(schedule: Schedule) -> None:
     only_once = task.unique_for in PERMANENT_WINDOWS and task.on_conflict is not OnConflict.NEW_GENERATION
     if first and first == second and only_once:
         raise InvalidSchedule(
-            f"Every occurrence would have the key {short_repr(first.key)}, so the job would run only once. Make "
-            'the occurrence a part of the key, or give the job unique_for="unfinished".'
+            f"Every occurrence would have the key {short_repr(first.key)}, so the job would run only once. "
+            'Make the occurrence a part of the key, or give the job unique_for="unfinished".'
         )
 
 
@@ -355,8 +355,8 @@ def repeated_key_warning(schedule: Schedule) -> str | None:
             and (isinstance(window, Window) or window > (at - first).total_seconds())
         ):
             return (
-                f"The key {short_repr(key)} of the schedule {schedule.name!r} comes again later, and from then on "
-                f"its occurrences get no jobs: {schedule.occurrence!r} does not tell them apart."
+                f"The key {short_repr(key)} of the schedule {schedule.name!r} comes again later, and from "
+                f"then on its occurrences get no jobs: {schedule.occurrence!r} does not tell them apart."
             )
         last = key
     return None
@@ -379,7 +379,7 @@ def check_schedule_name(name: Any) -> str:
     text = check_short_string(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
     if text != text.strip() or not text.isprintable() or text.startswith((CODE_PREFIX, STORED_PREFIX)):
         raise InvalidJob(
-            f"The name must have no outer spaces or invisible characters, and not begin with {CODE_PREFIX!r} or "
-            f"{STORED_PREFIX!r}; got {short_repr(name)}. Remove them."
+            "The name must have no outer spaces or invisible characters, "
+            f"and not begin with {CODE_PREFIX!r} or {STORED_PREFIX!r}; got {short_repr(name)}. Remove them."
         )
     return text

@@ -232,9 +232,8 @@ class Timetable:
     def _plan_update(self, row: ScheduleRow, own: DeclaredRule | None) -> ScheduleUpdate:
         schedule = self._declared[row.id] if own else Schedule.from_row(row)
         in_force = _effective_rule(row, schedule)
-        if (
-            own and in_force.text != row.effective_rule
-        ):  # the row's rule is unreadable, so no worker follows it
+        if own and in_force.text != row.effective_rule:
+            # The row's rule is unreadable, so no worker follows it.
             own = own._replace(live=frozenset())
         owed, after = advance_schedule(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
         if not owed:

@@ -40,7 +40,6 @@ def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseExcepti
     failed = GivenUpJob(
         id=str(job.job_id), name=job.name, outcome="step_failed", cause=step, error=error, scopes=notes.scopes
     )
-    job_given_up.send_robust(
-        None, job=failed
-    )  # before the log line, because Sentry takes an exception only once
+    # Send the signal before the log line, because Sentry takes an exception only once.
+    job_given_up.send_robust(None, job=failed)
     logger.error(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)

@@ -29,9 +29,8 @@ def find_branch_conflict(name: str, known: Mapping[str, StepRecord], reached: Co
             or (following and following.name in reached)
         ):
             continue
-        if base_name_of(name) in step.detail.get(
-            "words", [base_name_of(name)]
-        ):  # a newly added step runs for all jobs
+        # A newly added step runs for all jobs.
+        if base_name_of(name) in step.detail.get("words", [base_name_of(name)]):
             return (
                 f"{step.name!r} as failed, and now comes to {name!r} without passing that failure, so both "
                 "branches would run. Put the steps back into their old order"

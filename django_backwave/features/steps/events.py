@@ -97,8 +97,8 @@ def send_event(
         return False
     if events.pending_events(row.pk, using).count() >= MAX_PENDING_EVENTS:
         raise InvalidEvent(
-            f"The job {row.pk} has {MAX_PENDING_EVENTS:,} events that it has not received, and can't keep more. "
-            "Store such data in a table of your own, and send one event for it."
+            f"The job {row.pk} has {MAX_PENDING_EVENTS:,} events that it has not received, "
+            "and can't keep more. Store such data in a table of your own, and send one event for it."
         )
     with write_transaction(using) if unless_late else nullcontext():
         if unless_late and (
@@ -190,8 +190,8 @@ def _parse_job_id(job: object) -> UUID:
         return UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
         raise InvalidEvent(
-            f"send_event() takes a job's result, handle or id, got {short_repr(job)}. To find a job by its key, "
-            'write send_event(fulfil, "approved", for_call={"order_id": 7}).'
+            f"send_event() takes a job's result, handle or id, got {short_repr(job)}. "
+            'To find a job by its key, write send_event(fulfil, "approved", for_call={"order_id": 7}).'
         ) from None
 
 

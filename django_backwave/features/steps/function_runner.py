@@ -163,8 +163,8 @@ class FunctionRunner:
             if self._state.handler_task is None or not _NO_EVENT_LOOP_ERROR.search(str(error)):
                 raise
             raise InvalidStep(
-                f"The function of the step {self._state.current_step!r} is called in a thread, without an event "
-                "loop. Put gather(), shield() and create_task() into an `async def`, and pass that."
+                f"The function of the step {self._state.current_step!r} is called in a thread, without an "
+                "event loop. Put gather(), shield() and create_task() into an `async def`, and pass that."
             ) from error
 
     def _await_if_needed(self, value: Any, *, atomic: bool) -> Any:
@@ -206,9 +206,9 @@ class FunctionRunner:
 
         def refuse() -> None:
             self._state.reject_misuse(
-                f"The step {self._state.current_step!r} writes to {connection.alias!r} inside a transaction that "
-                "the handler has opened, or waits for its commit. A wait or a retry would roll that back, "
-                "and the step would stay done. Open the transaction inside the step's function."
+                f"The step {self._state.current_step!r} writes to {connection.alias!r} inside a transaction "
+                "that the handler has opened, or waits for its commit. A wait or a retry would roll that "
+                "back, and the step would stay done. Open the transaction inside the step's function."
             )
 
         def watch(run: Execute, sql: Any, *rest: Any) -> Any:

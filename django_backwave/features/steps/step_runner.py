@@ -164,8 +164,8 @@ class StepRunner(SharedStepState):
             self.end_attempt(error)
         if self.current_step is not None:
             self.reject_misuse(
-                f"context.atomic() would complete the job inside the step {self.current_step!r}. Give that step "
-                "atomic=True."
+                f"context.atomic() would complete the job inside the step {self.current_step!r}. "
+                "Give that step atomic=True."
             )
 
     # Called by the job's context.
@@ -188,8 +188,9 @@ class StepRunner(SharedStepState):
             if inspect.iscoroutine(function):
                 function.close()
             self.reject_misuse(
-                f"The step {short_repr(name)} takes a function and its arguments, got {short_repr(function)}. Write "
-                "context.step(name, send, order_id), and not context.step(name, send(order_id))."
+                f"The step {short_repr(name)} takes a function and its arguments, got "
+                f"{short_repr(function)}. Write context.step(name, send, order_id), "
+                "and not context.step(name, send(order_id))."
             )
         known, call = self.marks.known, list[str]()
         deep = isinstance(name, str) and call_fingerprints.has_counter_suffix(name, known, first=0)
@@ -265,7 +266,8 @@ class StepRunner(SharedStepState):
             raise Suspended
         handled = sys.exception()
         try:
-            self._functions.report_caught_failures()  # first, because a crash in this step would lose the report
+            # Report first, because a crash in this step would lose the report.
+            self._functions.report_caught_failures()
             step = self._validate_step(kind, name)
             self._raise_if_item_moved(self._moved_items.check_step(step, call))
             if not step.done:
@@ -285,8 +287,8 @@ class StepRunner(SharedStepState):
             raise InvalidStep(
                 f"The step {name!r} of {self.task.job_name} has finished for another item, and now has the "
                 "item of another step, so the loop would skip items. End the name with the item's primary "
-                f"key, as in f'{base_name_of(name)}:id{{item.pk}}'. A requeue then runs each item that the loop "
-                "still finds."
+                f"key, as in f'{base_name_of(name)}:id{{item.pk}}'. "
+                "A requeue then runs each item that the loop still finds."
             )
 
     def _decode_result(self, step: StepRecord) -> Any:
@@ -383,16 +385,16 @@ class StepRunner(SharedStepState):
             len(self.marks.known) >= MAX_STEPS or self.marks.bytes > MAX_RESULT_BYTES
         ):
             return (
-                f"a job keeps {MAX_STEPS:,} steps with {MAX_RESULT_BYTES >> 20} MiB of results at most. Let an "
-                "atomic step enqueue another job for the rest."
+                f"a job keeps {MAX_STEPS:,} steps with {MAX_RESULT_BYTES >> 20} MiB of results at most. "
+                "Let an atomic step enqueue another job for the rest."
             )
         return None
 
     def _await_problem(self) -> str | None:
         if self._unawaited:
             return (
-                f"the step {short_repr(self._unawaited[0])} was not awaited. Steps run one after the other: write "
-                "`await` before each astep(), asleep() and areceive()."
+                f"the step {short_repr(self._unawaited[0])} was not awaited. Steps run one after the other: "
+                "write `await` before each astep(), asleep() and areceive()."
             )
         if self._abandoned is not None:
             return (

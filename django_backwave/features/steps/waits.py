@@ -33,9 +33,8 @@ def sleep(course: SharedStepState, length: Any, step: StepRecord) -> StepRecord:
 @session_changes.untracked()
 def receive(course: SharedStepState, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
     """Record the oldest of these events, or the timeout. If there is neither yet, end the attempt."""
-    step, left = _with_deadline(
-        course, step, timeout
-    )  # read the clock first, so that no timely event is missed
+    # Read the clock first, so that no timely event is missed.
+    step, left = _with_deadline(course, step, timeout)
     step = step.with_detail(events=words, words=list(course.task.steps))
     job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()
     if left > 0 and events.oldest_event(job_id, words, using=using) is None:

@@ -99,8 +99,8 @@ def _databases_with_tables() -> list[str]:
                     found.setdefault(database_identity(alias), alias)
             except DatabaseError as error:
                 raise CommandError(
-                    f"Nothing was changed: {_describe_database(alias)} cannot be reached: {one_line_message(error)}. If it "
-                    "has no jobs, name the others with --database."
+                    f"Nothing was changed: {_describe_database(alias)} cannot be reached: "
+                    f"{one_line_message(error)}. If it has no jobs, name the others with --database."
                 ) from error
     return list(found.values())
 
@@ -115,8 +115,9 @@ def _refuse_if_in_use(aliases: list[str]) -> None:
         workers = [each.name for each in lookups.live_workers(using=using)]
         if live := workers + [each.name for each in lookups.live_consumers(clock.read(using), using=using)]:
             raise CommandError(
-                f"Nothing was changed: {_describe_database(using)} may be production, because {live[0]} works on it. "
-                f"If it is a copy, stop its workers and consumers, and wait {lookups.MAX_SILENCE_SECONDS:.0f} seconds."
+                f"Nothing was changed: {_describe_database(using)} may be production, because {live[0]} "
+                "works on it. If it is a copy, stop its workers and consumers, "
+                f"and wait {lookups.MAX_SILENCE_SECONDS:.0f} seconds."
             )
 
 

@@ -125,7 +125,8 @@ class Command(ShardSafeCommand):
         discover()
         if self._defers_checks:
             self.check()
-        hooks.around_hooks()  # load now, so that a wrong path stops the consumer instead of failing each message
+        # Load the hooks now, so that a wrong path stops the consumer instead of failing each message.
+        hooks.around_hooks()
         receivers, broker = _select_receivers(options["queues"]), configured_broker()
         if broker is None:
             raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')

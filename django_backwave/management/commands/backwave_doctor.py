@@ -97,9 +97,8 @@ class Command(ExitCodeCommand, ShardedCommand):
         )
         others = other_databases(options["database"])
         results = run_all_checks(known=_known_job_names(), limits=limits, using=using, others=others)
-        if (
-            not options["shards"] or using == resolve_shard_aliases(options["shards"])[0]
-        ):  # once: it covers all databases
+        # Check the bridge only once: its checks cover all databases.
+        if not options["shards"] or using == resolve_shard_aliases(options["shards"])[0]:
             results += run_bridge_checks(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if not options["json"]:

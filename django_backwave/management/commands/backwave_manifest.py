@@ -68,7 +68,8 @@ class Command(EscapingCommand):
             self.stderr.write(line)
         if breaches:
             raise CommandError(
-                f"{file} lists jobs that this code breaks. If no stored job is affected, run: {_WRITE_COMMAND} {file}"
+                f"{file} lists jobs that this code breaks. "
+                f"If no stored job is affected, run: {_WRITE_COMMAND} {file}"
             )
         raise CommandError(
             f"{file} is out of date, but shows no harm to stored jobs. Run: {_WRITE_COMMAND} {file}"

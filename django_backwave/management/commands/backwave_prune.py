@@ -77,9 +77,8 @@ class Command(ShardedCommand):
             keys = count_prunable_keys(idle_for=idle_for, queues=queues, using=using)
             self._print_counts("Would delete", jobs, "Would forget", keys)
             return 0, {}
-        _prune_in_batches(
-            retention.prune_operations, using=using
-        )  # first, as operations keep their jobs alive
+        # Prune operations first, as they keep their jobs alive.
+        _prune_in_batches(retention.prune_operations, using=using)
         now = clock.read(using)  # one timestamp for all batches, or they would delete more than is recorded
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
             retention.record_early_prune(min(given) * SECONDS_PER_DAY, queues=queues, using=using, now=now)

@@ -232,7 +232,10 @@ def _message_lines(found: dict[str, Any]) -> Iterator[str]:
         yield f"Dead-lettered of {quote_if_unprintable(name)}: {counts}."
     for queue, copies in found["copies"].items():
         total, different = sum(copies.values()), copies[DIFFERENT]
-        yield f"Duplicates skipped in {quote_if_unprintable(queue)}: {total:,}, with different content: {different:,}."
+        yield (
+            f"Duplicates skipped in {quote_if_unprintable(queue)}: {total:,}, "
+            f"with different content: {different:,}."
+        )
 
 
 def _consumer_table(consumers: list[dict[str, Any]]) -> str:

@@ -40,9 +40,8 @@ class Command(ExitCodeCommand):
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         except (DatabaseError, ConnectionDoesNotExist):
-            require_usable_database(
-                using
-            )  # for a clearer error; not earlier, as it would wait for a locked table
+            # This gives a clearer error. Called earlier, it would wait for a locked table.
+            require_usable_database(using)
             raise
         self.stdout.write(_json(answer) if options["json"] else _text(answer))
         if answer.act:

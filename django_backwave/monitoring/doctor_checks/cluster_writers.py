@@ -31,8 +31,8 @@ def _check_galera_commits(using: str) -> CheckResult:
     if count := cluster.count_remote_commits(before, cluster.read_remote_commits(using)):
         severity = Severity.WARNING
         text = (
-            f"Other Galera nodes made at least {format_count(count, 'commit')} in {cluster.MIN_SAMPLE_SECONDS:g} s. "
-            f"If they write to this database, {MULTI_WRITER_RISK}."
+            f"Other Galera nodes made at least {format_count(count, 'commit')} in "
+            f"{cluster.MIN_SAMPLE_SECONDS:g} s. If they write to this database, {MULTI_WRITER_RISK}."
         )
     else:
         severity = Severity.NOTE

@@ -15,5 +15,8 @@ def check_lanes(limits: CheckLimits, *, using: str, now: datetime | None) -> Ite
     found = reads.gates_of_lanes(lanes, clock.read(using, now), using=using)
     gates = [gate for lane_gates in found for gate in lane_gates.values() if gate]
     if full := sorted({gate.row.key for gate in gates if gate.held > (gate.numbers.at_once or gate.held)}):
-        text = f"{format_count(len(full), 'limit')} with more running than is allowed now: {join_first_names(full)}."
+        text = (
+            f"{format_count(len(full), 'limit')} with more running than is allowed now: "
+            f"{join_first_names(full)}."
+        )
         yield CheckResult(check="full-lanes", severity=Severity.NOTE, text=text)

@@ -184,8 +184,8 @@ def check_standbys(*, using: str) -> Iterator[CheckResult]:
         yield CheckResult(
             check="standbys",
             severity=Severity.NOTE,
-            text=f"{format_count(behind, 'standby streams', 'standbys stream')} asynchronously: a failover may"
-            " lose the latest jobs, and run finished ones again.",
+            text=f"{format_count(behind, 'standby streams', 'standbys stream')} asynchronously: "
+            "a failover may lose the latest jobs, and run finished ones again.",
             remedy="If that must not happen, promote only a standby in synchronous_standby_names.",
         )
     elif hidden:

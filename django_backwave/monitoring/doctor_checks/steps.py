@@ -12,7 +12,8 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckResult, Severity, format_count
 
-#: The check reads this many times ``CheckLimits.rows``, because perhaps only a few of the started jobs have steps.
+#: The check reads this many times ``CheckLimits.rows``, because perhaps only a few of the started jobs
+#: have steps.
 ROWS_MULTIPLIER = 100
 
 
@@ -38,7 +39,8 @@ def check_undeclared_steps(
         yield CheckResult(
             check="undeclared-steps",
             severity=Severity.WARNING,
-            text=f"Unfinished jobs have recorded steps that this code does not declare: {join_first_names(words)}.",
+            text="Unfinished jobs have recorded steps that this code does not declare: "
+            f"{join_first_names(words)}.",
             remedy="Leave each name in steps= until those jobs have ended. Otherwise they are held back when "
             "they wake; without any steps= they start from the top.",
         )

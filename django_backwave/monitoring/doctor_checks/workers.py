@@ -36,8 +36,9 @@ def check_unknown_names(
         yield CheckResult(
             check="unknown-names",
             severity=Severity.WARNING,
-            text=f"{format_count(len(unknown), 'job name')} that neither this code nor a live worker defines, "
-            f"in {unknown.total():,} of {format_count(len(rows), 'job')} checked: {join_first_names(names)}.",
+            text=f"{format_count(len(unknown), 'job name')} that neither this code nor a live worker "
+            f"defines, in {unknown.total():,} of {format_count(len(rows), 'job')} checked: "
+            f"{join_first_names(names)}.",
             remedy=str(WORDINGS["name-unknown"].remedy),
         )
 
@@ -52,8 +53,8 @@ def check_silent_workers(limits: CheckLimits, *, using: str, now: datetime | Non
         yield CheckResult(
             check="silent-workers",
             severity=Severity.WARNING,
-            text=f"{format_count(len(names), 'worker', most=MAX_SILENT_WORKERS)} not seen for more than {MAX_SILENCE_SECONDS:g} s: "
-            f"{join_first_names(names)}.",
+            text=f"{format_count(len(names), 'worker', most=MAX_SILENT_WORKERS)} not seen for more than "
+            f"{MAX_SILENCE_SECONDS:g} s: {join_first_names(names)}.",
             remedy="Find out why they died or can't reach the database. This warning disappears after an "
             "hour.",
         )

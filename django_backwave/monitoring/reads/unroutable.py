@@ -1,7 +1,7 @@
 """Finds the jobs that workers keep handing back, at a cost that does not grow with the number of jobs.
 
-No index has ``first_due_at``. But a hand-back makes a job due within ``MAX_UNROUTABLE_DELAY`` seconds, so it is
-enough to read a few short ranges of the indexes of ready, limited and running jobs.
+No index has ``first_due_at``. But a hand-back makes a job due within ``MAX_UNROUTABLE_DELAY`` seconds, so it
+is enough to read a few short ranges of the indexes of ready, limited and running jobs.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -53,9 +53,8 @@ class _Probe:
                 self._deadline = _now() + (
                     REPROBE_TIMEOUT_SECONDS if self._is_unresponsive else PROBE_TIMEOUT_SECONDS
                 )
-                ask = partial(
-                    copy_context().run, self._send_query
-                )  # a worker's context has its connect timeout
+                # A worker's context has its connect timeout.
+                ask = partial(copy_context().run, self._send_query)
                 self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
             thread, until = self._thread, self._deadline
@@ -73,9 +72,8 @@ class _Probe:
                 cursor.execute("SELECT 1")
             self._answered_at = _now()
         except Exception:
-            if (
-                _now() - began < REPROBE_TIMEOUT_SECONDS
-            ):  # a slower error is the driver's own timeout, not a response
+            # A slower error is the driver's own timeout, not a response.
+            if _now() - began < REPROBE_TIMEOUT_SECONDS:
                 self._answered_at = _now()
         finally:
             with contextlib.suppress(Exception):

@@ -153,9 +153,8 @@ def _enqueue_unless_exists(
     """Enqueue the job under its id, unless an enqueue without an operation has done so."""
     job = command.job
     if job.intent is not None and (existing := _find_job(job, using)) is not None:
-        return _result_from_job(
-            existing
-        )  # otherwise the job could be mistaken for another enqueue's generation
+        # Otherwise the job could be mistaken for another enqueue's generation.
+        return _result_from_job(existing)
     try:
         return _enqueue_with_key(job, using, now) if job.intent else _enqueue_without_key(job, at, using, now)
     except IntegrityError:  # the job was enqueued concurrently

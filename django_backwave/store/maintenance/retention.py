@@ -124,9 +124,8 @@ def prune(
     deletable = _is_deletable(at, using) & in_queues(queues)
     for state, end in _cutoffs_by_state(keep_done, keep_dead, at):
         old = Job.objects.using(using).filter(state=state.value, finished_at__lt=end)
-        if not old.order_by(timestamp_order("finished_at")).values_list("state")[
-            :1
-        ]:  # ORDER BY forces the index
+        # ORDER BY forces the index.
+        if not old.order_by(timestamp_order("finished_at")).values_list("state")[:1]:
             continue
         if state is not JobState.SUCCEEDED:
             cancel_waiting_children(old.filter(in_queues(queues)), using=using)

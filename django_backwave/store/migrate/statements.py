@@ -126,9 +126,9 @@ class StatementSender:
         except DatabaseError as error:
             if pooled and (_was_blocked(error) or is_statement_timeout(error)):
                 raise CommandError(
-                    f"{self._migration}: the build of index {name} was ended ({one_line_message(error)}). Behind a "
-                    "pooler the server's timeouts can't be lifted. Nothing is lost: run migrate again with "
-                    "settings that bypass the pooler."
+                    f"{self._migration}: the build of index {name} was ended ({one_line_message(error)}). "
+                    "Behind a pooler the server's timeouts can't be lifted. Nothing is lost: "
+                    "run migrate again with settings that bypass the pooler."
                 ) from error
             if _was_blocked(error):
                 raise self._give_up(table, index=True) from error
@@ -139,9 +139,10 @@ class StatementSender:
         self._report("Giving up.\n")
         what = f"an index of {table} waits for" if index else f"table {table} is in use by"
         return CommandError(
-            f"{self._migration} gave up after {format_duration(self._timeout)}: {what} {describe_session(session)}. "
-            "Nothing is lost, and migrate continues from here when you run it again. "
-            f"{describe_remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
+            f"{self._migration} gave up after {format_duration(self._timeout)}: {what} "
+            f"{describe_session(session)}. Nothing is lost, and migrate continues from here when you run it "
+            f"again. {describe_remedy(session, self._using)} To wait longer, "
+            "raise BACKWAVE['MIGRATE_TIMEOUT']."
         )
 
 

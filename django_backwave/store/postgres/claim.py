@@ -135,10 +135,11 @@ def _claim_sql(
     )
     after_hint = _AFTER_HINT if hinted else ""
     condition = _IN_WINDOW if windowed else after_hint
+    has_expired = f"COALESCE(j.expires_at <= {statement}, false)"
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
               FROM level{behind} CROSS JOIN LATERAL (
-                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_PREFETCH} AS may_wait,
+                SELECT j.id, {has_expired} AS late, {_MAY_PREFETCH} AS may_wait,
                        j.lane IS NOT NULL AS lined
                   FROM {table} j
                  WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority

@@ -166,8 +166,10 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
     first = _first_jobs_sql("j.id", unpaused, limit, statement, hinted=hinted)
+    lock_rate_limits = _LOCK_RATE_LIMITS if paced else ""
+    lease_end = f"{_MOMENT} + make_interval(secs => {clock.LEASE_SECONDS_SQL})"
     return f"""
-        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_LOCK_RATE_LIMITS if paced else ""}, lost AS MATERIALIZED (
+        WITH moment AS MATERIALIZED (SELECT {instant} AS at){lock_rate_limits}, lost AS MATERIALIZED (
             SELECT g.nth FROM {_GRANT_PLACES}
              WHERE (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
                        FOR NO KEY UPDATE SKIP LOCKED) IS NULL
@@ -185,7 +187,7 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
                SET state = {RUNNING}, attempt = j.attempt + 1, worker = %(worker)s, started_at = NULL,
                    unstarted = CASE WHEN j.counted_attempt = j.attempt THEN j.unstarted END,
                    counted_attempt = j.attempt + 1,
-                   progress = NULL, lease_expires_at = {_MOMENT} + make_interval(secs => {clock.LEASE_SECONDS_SQL})
+                   progress = NULL, lease_expires_at = {lease_end}
               FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
             RETURNING pick.nth, {returning_columns_sql(_MOMENT)}
         ), filled AS (
@@ -207,6 +209,7 @@ _GRANT_RATE_LIMITS = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(n
 _LOST_RATE_LIMITS = (
     f"UNION ALL SELECT g.nth FROM {_GRANT_RATE_LIMITS} WHERE g.key NOT IN (SELECT key FROM pace)"
 )
+_CLAIMED_RATE_LIMITS = f"claimed JOIN {_GRANT_RATE_LIMITS} USING (nth)"
 
 _LOCK_RATE_LIMITS = f""", pace AS MATERIALIZED (
             SELECT g.* FROM unnest(%(gates)s::varchar[], %(takes)s::bigint[], %(levels)s::float8[],
@@ -219,7 +222,7 @@ _CONSUME_RATE_LIMITS = f""", spent AS (
             UPDATE {_LIMITS} l SET takes = mod(l.takes, {MAX_COUNTER}) + 1, spent_at = {_MOMENT},
                 spent = used.starts + GREATEST(
                    0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
-              FROM pace JOIN (SELECT g.key, count(*) AS starts FROM claimed JOIN {_GRANT_RATE_LIMITS} USING (nth)
+              FROM pace JOIN (SELECT g.key, count(*) AS starts FROM {_CLAIMED_RATE_LIMITS}
                                GROUP BY 1) used USING (key)
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
         )"""

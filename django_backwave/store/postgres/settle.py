@@ -78,6 +78,8 @@ def _settle_sql(
               JOIN mine m ON m.id = t.id AND m.attempt = t.attempt
             ON CONFLICT DO NOTHING
         )"""
+    failures = _variant_value("failures", "int")
+    due_in = _variant_value("due_ins", "float8")
     return f"""mine AS MATERIALIZED (
             SELECT v.id, v.attempt, v.variant, v.place, {_variant_value("states", "smallint", "v")} AS state,
                    held.unstarted,
@@ -96,10 +98,10 @@ def _settle_sql(
         ), settled AS (
             UPDATE {jobs} j
                SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,
-                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_variant_value("failures", "int")} END,
-                   due_at = CASE WHEN m.cancelled OR {_variant_value("due_ins", "float8")} IS NULL THEN j.due_at
+                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {failures} END,
+                   due_at = CASE WHEN m.cancelled OR {due_in} IS NULL THEN j.due_at
                             ELSE {moment}
-                                 + make_interval(secs => LEAST({_variant_value("due_ins", "float8")}, {MAX_SECONDS:f}))
+                                 + make_interval(secs => LEAST({due_in}, {MAX_SECONDS:f}))
                             END,
                    unstarted = CASE WHEN {_variant_value("unstarteds", "bool")} THEN m.unstarted + 1
                                ELSE j.unstarted END,

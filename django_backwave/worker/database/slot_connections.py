@@ -229,10 +229,8 @@ def _hand_over_or_keep_spare(connection: Any) -> None:
     if not is_of_use and _take_room_request(before=math.inf if first is None else first.since):
         _make_room(connection)
     elif first is not None:
-        first.raw, _state.room_since = (
-            _detach_raw(connection),
-            math.inf,
-        )  # other waiters will ask for room again
+        # Other waiters will ask for room again.
+        first.raw, _state.room_since = _detach_raw(connection), math.inf
         first.served.set()
     else:
         _state.idle[_SpareConnection(connection) if _opened[connection].params else connection] = (

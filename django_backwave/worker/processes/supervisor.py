@@ -269,9 +269,8 @@ class Supervisor:
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
         if not self._dead_workers[seat.shard].holds_no_lease(child.name):
-            child.beat_at = (
-                now - self._frozen_after + HUNG_AFTER_SECONDS
-            )  # check again after ``HUNG_AFTER_SECONDS``
+            # Check again after ``HUNG_AFTER_SECONDS``.
+            child.beat_at = now - self._frozen_after + HUNG_AFTER_SECONDS
             return
         child.kill()  # the next round handles the exit
         child.beat_at = None

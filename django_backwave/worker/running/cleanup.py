@@ -57,9 +57,8 @@ class ThreadCleanup:
 
     def after_attempt(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
         """Clean up after an attempt. After a failure, check its connection, which may have been the cause."""
-        stray_loops.clear_running_loop(
-            execution.job.name
-        )  # hooks and on_commit functions run after the handler
+        # Hooks and on_commit functions run after the handler.
+        stray_loops.clear_running_loop(execution.job.name)
         forked_children.exit_if_forked(self._process)
         if self._restore is not None:
             self._restore()

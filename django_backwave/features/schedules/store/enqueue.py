@@ -197,9 +197,8 @@ def _make_blockers_due(landed: Sequence[EnqueueResult], at: datetime, using: str
 
 def reset_after_clock_jump(at: datetime, *, using: str) -> int:
     """Reset to now the schedules that a wrong clock has left far in the future. Return their number."""
-    if not _schedules_ahead_of_clock(
-        at, using
-    ).exists():  # on SQLite even an empty UPDATE waits for the write lock
+    # On SQLite even an empty UPDATE waits for the write lock.
+    if not _schedules_ahead_of_clock(at, using).exists():
         return 0
     at = clock.read(using)  # again, because this process may have been frozen for days
     return _schedules_ahead_of_clock(at, using).update(

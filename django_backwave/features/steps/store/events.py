@@ -48,10 +48,8 @@ def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | Non
 
 
 def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
-    with (
-        suppress(DatabaseError, InterfaceError),
-        closing_lost_connection(using),
-    ):  # the sweep will wake the job
+    # After an error, the sweep will wake the job.
+    with suppress(DatabaseError, InterfaceError), closing_lost_connection(using):
         wake_waiting_jobs([job_id], using=using, now=now)
 
 

@@ -215,10 +215,10 @@ def log_possible_collision(job: NewJob, row: Key, found: UUID) -> None:
     for mine, _, theirs in _parts_in_other_databases(row.owner, job.intent.owner, job.intent.write_aliases):
         text = (
             f"An enqueue of {job.name} for a row in the database {_alias_of_part(mine)!r} was dropped or has "
-            f"replaced the job {found}, because its key was made for a row in {_alias_of_part(theirs)!r}. If one "
-            'database is a replica of the other, declare that with "TEST": {"MIRROR": ...} in DATABASES. If '
-            "their rows differ, enqueue where a router writes each row to its own database, or put the alias "
-            "into the key."
+            f"replaced the job {found}, because its key was made for a row in {_alias_of_part(theirs)!r}. "
+            'If one database is a replica of the other, declare that with "TEST": {"MIRROR": ...} in '
+            "DATABASES. If their rows differ, enqueue where a router writes each row to its own database, "
+            "or put the alias into the key."
         )
         mistakes.log("shared_key", job.name, text)
 
