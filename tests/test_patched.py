@@ -15,14 +15,14 @@ from django_backwave.core.driver import driver
 @pytest.mark.parametrize(
     ("code", "name"),
     [
-        ('mock.patch("django_backwave.core.driver.driver.{}")', "BATCH"),
+        ('mock.patch("django_backwave.core.driver.driver.{}")', "BATCH_SIZE"),
         ('patch("django_backwave.{}")', "job"),
         ('monkeypatch.setattr("django_backwave.store.{}.settle", None)', "settle"),
-        ('CASES = [("django_backwave.store.settle.settle.{}", None)]', "complete"),
+        ('CASES = [("django_backwave.store.settle.settle.{}", None)]', "complete_atomic_job"),
         ('mock.patch.object(driver.Driver, "{}")', "step"),
-        ('monkeypatch.setattr(poller, "{}", 1)', "LONGEST_WAIT"),
-        ("driver.{} = 1", "BATCH"),
-        ("driver.LINGER = driver.{} = 1", "BATCH"),
+        ('monkeypatch.setattr(poller, "{}", 1)', "MAX_WAIT_SECONDS"),
+        ("driver.{} = 1", "BATCH_SIZE"),
+        ("driver.LINGER_SECONDS = driver.{} = 1", "BATCH_SIZE"),
     ],
 )
 def test_a_lost_name_is_reported_with_its_line(code, name):

@@ -22,21 +22,21 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("post
 #: Statements a minute, by the function that sends them. BEGIN and COMMIT count, as on the wire.
 USUAL = {
     "store.postgres.scan.scan": 60,
-    "store.sweeps.with_work": 15,
-    "store.operate.pause.pauses": 12,
+    "store.maintenance.sweep_precheck.find_pending_work": 15,
+    "store.operate.pause.read_pauses": 12,
     # Before 6.0, Django wraps each `bulk_create` in a transaction.
-    "store.heartbeat.announce": 6 if django.VERSION >= (6, 0) else 18,
+    "store.running.heartbeat.register_worker": 6 if django.VERSION >= (6, 0) else 18,
     "store.latches.stranded._stranded_among": 1,
-    "store.latches.stranded._end_of_slice": 1,
+    "store.latches.stranded._end_of_batch": 1,
     "amqp.reads.without_flush": 1,
     # The prune.
-    "store.retention.prune": 1,
-    "store.retention.prune_operations": 0.8,
-    "store.retention.prune_workers": 1.4,
-    "store.retention.forget": 0.2,
-    "store.retention._forget": 0.8,
+    "store.maintenance.retention.prune": 1,
+    "store.maintenance.retention.prune_operations": 0.8,
+    "store.maintenance.retention.prune_workers": 1.4,
+    "store.maintenance.retention.prune_keys": 0.2,
+    "store.maintenance.retention._prune_key_batch": 0.8,
     "store.limits.gates.prune": 0.2,
-    "store.limits.gates._delete": 0.4,
+    "store.limits.gates._delete_batch": 0.4,
     "amqp.store.inbox.prune": 0.4,
 }
 
