@@ -69,7 +69,7 @@ class Receipt:
         return self._confirmed
 
     def _check_for_commit(self) -> bool:
-        from django_backwave.store.enqueue.prepared import is_applied
+        from django_backwave.store.enqueue.prepared_enqueues import is_applied
 
         if self._note is None or self._written is None or caller_has_transaction(connections[self._using]):
             return False

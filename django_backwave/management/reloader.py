@@ -21,7 +21,7 @@ from django_backwave import system
 from django_backwave.client.discovery import files_in_traceback
 from django_backwave.management.project_files import modules_in, project_folders
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.companions import Companions
+from django_backwave.worker.processes.companion_programs import Companions
 from django_backwave.worker.processes.environment import starting_environment
 from django_backwave.worker.processes.termination import end_process
 from django_backwave.worker.startup_context import StartupContext

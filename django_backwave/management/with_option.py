@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 
 from django_backwave import mistakes, system
 from django_backwave.worker.processes.child import own_command_line
-from django_backwave.worker.processes.companions import Companion
+from django_backwave.worker.processes.companion_programs import Companion
 
 _QUOTED_PATTERN = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 _SHELL_SYNTAX_PATTERN = re.compile(r"[|&;<>`]+|\$\w*")

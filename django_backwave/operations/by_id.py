@@ -158,10 +158,10 @@ def reschedule(
         >>> operations.reschedule([result.id], result.enqueued_at + timedelta(hours=1))
         {UUID('...'): <RescheduleResult.RESCHEDULED: 'rescheduled'>}
     """
-    from django_backwave.store.operate import adjust
+    from django_backwave.store.operate import change_jobs
 
     at = check_datetime(due_at, "due_at")
-    return _run_in_each_shard(partial(adjust.reschedule, due_at=at, actor=actor), job_ids, using)
+    return _run_in_each_shard(partial(change_jobs.reschedule, due_at=at, actor=actor), job_ids, using)
 
 
 def run_now(
@@ -181,9 +181,9 @@ def run_now(
         >>> operations.run_now([result.id])
         {UUID('...'): <RescheduleResult.RESCHEDULED: 'rescheduled'>}
     """
-    from django_backwave.store.operate import adjust
+    from django_backwave.store.operate import change_jobs
 
-    return _run_in_each_shard(partial(adjust.run_now, actor=actor), job_ids, using)
+    return _run_in_each_shard(partial(change_jobs.run_now, actor=actor), job_ids, using)
 
 
 def change(
@@ -208,7 +208,7 @@ def change(
         >>> operations.change([result.id], priority=50, queue="urgent")
         {UUID('...'): <ChangeResult.CHANGED: 'changed'>}
     """
-    from django_backwave.store.operate import adjust
+    from django_backwave.store.operate import change_jobs
 
     if priority is not None and not _is_valid_priority(priority):
         raise ValueError(
@@ -217,7 +217,7 @@ def change(
     if queue is not None:
         check_queue_and_warn(queue, "change()")
     return _run_in_each_shard(
-        partial(adjust.change, priority=priority, queue=queue, actor=actor), job_ids, using
+        partial(change_jobs.change, priority=priority, queue=queue, actor=actor), job_ids, using
     )
 
 

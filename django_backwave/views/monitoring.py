@@ -108,7 +108,7 @@ def _has_hidden_jobs(request: HttpRequest) -> bool:
     """Whether the admin hides some jobs from this user. The metrics would include the hidden jobs."""
     if not apps.is_installed("django.contrib.admin"):
         return False
-    from django_backwave.admin.jobs.visibility import hides_jobs
+    from django_backwave.admin.jobs.hidden_jobs import hides_jobs
 
     return hides_jobs(request)
 

@@ -13,7 +13,7 @@ from django_backwave.store import sequences
 from django_backwave.store.database import attempt_sessions
 from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.store.latches import stranded
+from django_backwave.store.latches import stranded_children
 from django_backwave.store.latches.sweep import LatchSweeper, SweepResult, sweep_queries
 from django_backwave.store.maintenance import expire, sweep_precheck
 from django_backwave.worker import clock
@@ -44,7 +44,7 @@ class Maintenance:
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._add_ons = LatchSweeper(), add_ons
         self._sequences = sequences.Sweeper(thorough=runtime.options.drain)
-        self._stranded_scan, self._next_stranded_scan_at = stranded.StrandedChildScan(), -math.inf
+        self._stranded_scan, self._next_stranded_scan_at = stranded_children.StrandedChildScan(), -math.inf
         self._clock_watch = ClockWatch(runtime)
         self._multi_writer_check = MultiWriterCheck(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)

@@ -32,7 +32,7 @@ from django_backwave.store.claim.release import has_unknown_leases, release_unkn
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.engines import get_engine
-from django_backwave.store.reads.drain import find_undone_job
+from django_backwave.store.reads.drain_failures import find_undone_job
 from django_backwave.store.settle.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn

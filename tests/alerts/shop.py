@@ -17,7 +17,7 @@ from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 from django_backwave.store import tally
 from django_backwave.store.running import heartbeat
-from django_backwave.testing.loop import _InlineWorker
+from django_backwave.testing.inline_worker import _InlineWorker
 from tests.features.schedules.support import keeper, look
 from tests.monitoring.why.support import serve
 

@@ -26,8 +26,8 @@ USUAL = {
     "store.operate.pause.read_pauses": 12,
     # Before 6.0, Django wraps each `bulk_create` in a transaction.
     "store.running.heartbeat.register_worker": 6 if django.VERSION >= (6, 0) else 18,
-    "store.latches.stranded._stranded_among": 1,
-    "store.latches.stranded._end_of_batch": 1,
+    "store.latches.stranded_children._stranded_among": 1,
+    "store.latches.stranded_children._end_of_batch": 1,
     "amqp.reads.without_flush": 1,
     # The prune.
     "store.maintenance.retention.prune": 1,

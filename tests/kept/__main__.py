@@ -34,7 +34,7 @@ def chain():
     from django.test import override_settings
 
     from django_backwave.client import discovery
-    from django_backwave.testing import loop, run_jobs, virtual_clock
+    from django_backwave.testing import inline_worker, run_jobs, virtual_clock
     from tests.contrib.celery.project import add
     from tests.kept import rows, story
 
@@ -43,7 +43,7 @@ def chain():
     with (
         override_settings(BACKWAVE={"CELERY_APP": "tests.contrib.celery.project"}),
         virtual_clock(datetime(2026, 3, 1, 11, 20, tzinfo=UTC)),
-        mock.patch.object(loop, "new_name", return_value=story.WORKER),
+        mock.patch.object(inline_worker, "new_name", return_value=story.WORKER),
         mock.patch("celery.app.amqp.anon_nodename", return_value="gen7@shop-1"),
     ):
         discovery.discover()

@@ -14,7 +14,7 @@ from django.db import transaction
 import django_backwave
 from django_backwave import operations, testing
 from django_backwave.store.running import heartbeat
-from django_backwave.testing import loop, run_jobs
+from django_backwave.testing import inline_worker, run_jobs
 from tests.kept import handlers
 from tests.kept.handlers import refuse, step
 
@@ -24,7 +24,7 @@ HOUR = timedelta(hours=1)
 
 def tell(clock):
     """Write the rows, under an open virtual clock."""
-    with mock.patch.object(loop, "new_name", return_value=WORKER):
+    with mock.patch.object(inline_worker, "new_name", return_value=WORKER):
         handlers.reset.enqueue("secret", 7)
         run_jobs()
         _schedules(clock)
@@ -172,7 +172,10 @@ def _tally(clock):
 def _a_worker_dies(clock, declared):
     """Leave a job running and a worker's row, as a worker does that is killed."""
     step.using(queue_name="mail").enqueue("running")
-    with mock.patch.object(loop._InlineWorker, "attempt", side_effect=SystemExit), suppress(SystemExit):
+    with (
+        mock.patch.object(inline_worker._InlineWorker, "attempt", side_effect=SystemExit),
+        suppress(SystemExit),
+    ):
         run_jobs(queue="mail")
     heartbeat.register_worker(
         name=WORKER,

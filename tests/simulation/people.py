@@ -12,7 +12,7 @@ from django.db import transaction
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
 from django_backwave.store.enqueue import enqueue
-from django_backwave.store.operate import actions, adjust, discard, pause
+from django_backwave.store.operate import actions, change_jobs, discard, pause
 from tests.simulation.clock import SECOND, at
 from tests.simulation.database import ALIAS, Ended
 from tests.simulation.steps import invite_senders
@@ -124,15 +124,15 @@ class Operator(Person):
         given: dict[str, Any] = {"actor": self.name, "using": ALIAS}
 
         def reschedule() -> None:
-            adjust.reschedule(ids, when, **given)
+            change_jobs.reschedule(ids, when, **given)
 
         acts: dict[str, Callable[[], Any]] = {
             "cancel": lambda: actions.cancel(ids, **given),
             "requeue": lambda: actions.requeue(ids, reset_failures=draw.chance(0.7), **given),
             "discard": lambda: discard.discard(ids, done=False, **given),
             "reschedule": reschedule,
-            "run-now": lambda: adjust.run_now(ids, **given),
-            "change": lambda: adjust.change(ids, priority=7, queue=draw.pick(QUEUES), **given),
+            "run-now": lambda: change_jobs.run_now(ids, **given),
+            "change": lambda: change_jobs.change(ids, priority=7, queue=draw.pick(QUEUES), **given),
             "pause": lambda: pause.pause(Pause.Kind.QUEUE, QUEUES[0], **given),
             "pause-name": lambda: pause.pause(Pause.Kind.NAME, "new", **given),
         }

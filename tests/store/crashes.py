@@ -30,7 +30,7 @@ from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.models import Attempt, Job, Pause
 from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue import prepared
+from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_children, insert_many, insert_one
 from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.latches.sweep import LatchSweeper
@@ -39,7 +39,7 @@ from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate import pause
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.operate.adjust import run_now
+from django_backwave.store.operate.change_jobs import run_now
 from django_backwave.store.operate.discard import discard
 from django_backwave.store.operate.run_again import run_again
 from django_backwave.store.running import marks
@@ -134,7 +134,7 @@ def transactions() -> dict[str, Transaction]:
 
     def command(**changes):
         days = {"deadline": after(300), "known_until": after(86_700)}
-        return prepared.EnqueueCommand(new_job(), "digest", **days, plain=True)._replace(**changes)
+        return prepared_enqueues.EnqueueCommand(new_job(), "digest", **days, plain=True)._replace(**changes)
 
     def two_alike():
         ready(queue="both")
@@ -214,13 +214,13 @@ def transactions() -> dict[str, Transaction]:
             ended, lambda _: prune(keep_done=1.0, keep_dead=1.0, using="default", now=NOW)
         ),
         "operation: recorded": Transaction(
-            command, lambda given: prepared.execute_command(given, using="default", now=NOW)
+            command, lambda given: prepared_enqueues.execute_command(given, using="default", now=NOW)
         ),
         "resolve: tombstone written": Transaction(
-            command, lambda given: prepared.resolve(given, timeout=9.0, using="default", now=NOW)
+            command, lambda given: prepared_enqueues.resolve(given, timeout=9.0, using="default", now=NOW)
         ),
         "prune: operations deleted": Transaction(
-            lambda: prepared.execute_command(command(), using="default", now=NOW) and None,
+            lambda: prepared_enqueues.execute_command(command(), using="default", now=NOW) and None,
             lambda _: retention.prune_operations(using="default", now=after(99_999)),
         ),
         "enqueue: latches written": Transaction(lambda: ready().pk, child_of),

@@ -18,7 +18,7 @@ from django_backwave.admin.common.filters import PHASES, TypedFilter
 from django_backwave.admin.common.paging import MAX_SCANNED_ROWS, IndexWalk, Page, Position, read_page
 from django_backwave.core.user_input import find_job_ids
 from django_backwave.models.readable import has_valid_types, read_optimistically, require_readable
-from django_backwave.monitoring.reads.jit import without_jit
+from django_backwave.monitoring.reads.disable_jit import without_jit
 
 BEFORE_VAR, AFTER_VAR = "before", "after"
 

@@ -6,6 +6,6 @@
   ``key_panel.py``, ``workflow_diagram.py`` and ``step_timeline.py``.
 - Operations: ``operations.py``, ``bulk_operations.py`` (for all jobs that match the filters) and
   ``enqueue.py``. Their confirmation page is in ``confirm.py`` and ``outdated_generations.py``.
-- Permissions: ``access.py`` and ``visibility.py``.
+- Permissions: ``access.py`` and ``hidden_jobs.py``.
 - Several databases: ``shard_redirect.py``.
 """

@@ -33,7 +33,7 @@ from django_backwave.exceptions import InvalidJob, KeyConflict
 from django_backwave.features.schedules.definition import find_schedulable_task, schedulable_job_names
 from django_backwave.models import Job
 from django_backwave.store.database import clock
-from django_backwave.store.enqueue.prepared import EnqueueCommand
+from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand
 from django_backwave.store.enqueue.unique.result import Refused
 from django_backwave.store.operate import inherited_values, manual_enqueue
 from django_backwave.store.reads import lookups

@@ -36,7 +36,7 @@ from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-from django_backwave.monitoring.reads import discarded, excerpts, latches
+from django_backwave.monitoring.reads import discarded, latches, text_excerpts
 from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads.failures import last_errors, last_outcomes
@@ -77,8 +77,8 @@ def load_row_details(
     ]
     errors = last_errors(failed, using=using)
     readable = [job for job in jobs if may_read(job)]
-    payloads = excerpts.payload_excerpts(readable, using=using)
-    messages = excerpts.message_excerpts([job for job in failed if job in readable], using=using)
+    payloads = text_excerpts.payload_excerpts(readable, using=using)
+    messages = text_excerpts.message_excerpts([job for job in failed if job in readable], using=using)
     parents = _parent_notes_by_child(
         [job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site
     )

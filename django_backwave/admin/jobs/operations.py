@@ -48,7 +48,7 @@ from django_backwave.features.steps.store import operate as events
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
 from django_backwave.store.database import clock
-from django_backwave.store.operate import actions, adjust, discard
+from django_backwave.store.operate import actions, change_jobs, discard
 
 #: The result of an operation for one job. A RunAgain also identifies the new or conflicting job.
 type OperationResult = Enum | RunAgain
@@ -246,7 +246,7 @@ _NOT_RESCHEDULED_MESSAGES: dict[Enum, Any] = {
 RESCHEDULE = Operation(
     verb="reschedule",
     permission=OPERATE_PERMISSION,
-    run=adjust.reschedule,
+    run=change_jobs.reschedule,
     log_messages={RescheduleResult.RESCHEDULED: gettext_lazy("Rescheduled.")},
     result_messages={
         RescheduleResult.RESCHEDULED: gettext_lazy("The job was rescheduled."),
@@ -258,7 +258,7 @@ RESCHEDULE = Operation(
 RUN_NOW = Operation(
     verb="run_now",
     permission=OPERATE_PERMISSION,
-    run=adjust.run_now,
+    run=change_jobs.run_now,
     log_messages={RescheduleResult.RESCHEDULED: gettext_lazy("Made due now.")},
     result_messages={
         RescheduleResult.RESCHEDULED: gettext_lazy("The job is due now."),
@@ -272,7 +272,7 @@ RUN_NOW = Operation(
 MOVE = Operation(
     verb="move",
     permission=OPERATE_PERMISSION,
-    run=adjust.change,
+    run=change_jobs.change,
     log_messages={ChangeResult.CHANGED: gettext_lazy("Priority or queue changed.")},
     result_messages={
         ChangeResult.CHANGED: gettext_lazy("The job's priority or queue was changed."),

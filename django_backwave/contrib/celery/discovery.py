@@ -38,7 +38,7 @@ def register() -> None:
 def _make_handler(name: str) -> Callable[..., Any]:
     def handler(context: JobContext, args: str, kwargs: str, message: str, lane: str | None = None) -> Any:
         # Imported late, so that checks and commands don't load the worker's code.
-        from django_backwave.contrib.celery.running import run
+        from django_backwave.contrib.celery.task_execution import run
 
         return run(context, name, message)
 

@@ -17,8 +17,8 @@ from uuid import UUID
 from django_backwave import system
 from django_backwave.core.outcome import RETURNED_NONE, Outcome, Succeeded
 from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.worker.database.connection_shortage import Refusal
 from django_backwave.worker.database.sessions import ConnectionRoute
-from django_backwave.worker.database.shortage import Refusal
 
 
 class RunAttempts(NamedTuple):

@@ -28,11 +28,11 @@ from django_backwave.store.database.timeouts import enable_client_connection_che
 from django_backwave.worker import clock, startup_context
 from django_backwave.worker.database import (
     connect_retry,
+    connection_shortage,
     leaked_connections,
     reserved,
     safeguards,
     sessions,
-    shortage,
     slot_connections,
 )
 from django_backwave.worker.database.connections import (
@@ -143,7 +143,7 @@ class _RunnerLoop:
         self._channel.send(messages.Ready())
         while isinstance(order := self._wait_for_command(), messages.RunAttempts | messages.Disconnect):
             if isinstance(order, messages.Disconnect):
-                shortage.pause_connects(each.alias for each in open_in_this_thread())
+                connection_shortage.pause_connects(each.alias for each in open_in_this_thread())
                 close_all()
                 continue
             connect_retry.retried_aliases.add(order.using)

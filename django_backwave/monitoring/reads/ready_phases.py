@@ -18,7 +18,7 @@ from django.db.models.lookups import Exact, IsNull
 from django_backwave.core.states import READY, AttemptOutcome, ReadyPhase
 from django_backwave.models import Attempt, Job
 from django_backwave.monitoring.reads import job_list
-from django_backwave.monitoring.reads.jit import without_jit
+from django_backwave.monitoring.reads.disable_jit import without_jit
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups

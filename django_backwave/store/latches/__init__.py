@@ -9,7 +9,7 @@ their latches are open. A latch is *fresh* until its parent's flag is known to b
 - ``sweep.py`` opens the latches that could not be opened in that transaction.
 - ``queries.py`` has the queries that these modules share.
 - ``pin_parents.py`` keeps the pruner from deleting the parents of an uncommitted child.
-- ``stranded.py`` frees the children that a database with several writers has left waiting.
+- ``stranded_children.py`` frees the children that a database with several writers has left waiting.
 - ``find_shard.py`` finds a parent in another shard.
 - ``descendants.py`` finds the cancelled jobs that must be requeued along with their parent.
 - ``generation_order.py`` has the latches that only order two generations of a key.

@@ -25,7 +25,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
 from django_backwave.store.common import pruned_outcomes
-from django_backwave.store.database import compiled, held_keys
+from django_backwave.store.database import compiled, locked_keys
 from django_backwave.store.database.compiled import Statement, compile_insert, compile_select, compile_update
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import (
@@ -193,7 +193,7 @@ def _lock_available_parents(
     """
     locked: dict[UUID, int] = {}
     for batch in batched(sorted(ids), queries.BATCH_SIZE):
-        allowed = held_keys.filter_lockable([key_ids[id] for id in batch if id in key_ids], using=using)
+        allowed = locked_keys.filter_lockable([key_ids[id] for id in batch if id in key_ids], using=using)
         free = {key_id for (key_id,) in _lock_available_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
         locked |= _lock_in_states(wanted, among, skip_locked, using, savepoint=savepoint)

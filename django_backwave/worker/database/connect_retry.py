@@ -18,16 +18,16 @@ from django_backwave.store.database.errors import NoRoom, is_server_full, may_be
 from django_backwave.worker import clock
 from django_backwave.worker.database import (
     connect_timeout,
+    connection_shortage,
     leaked_connections,
     reserved,
-    shortage,
     slot_connections,
 )
 from django_backwave.worker.database.connect_timeout import ConnectWait
+from django_backwave.worker.database.connection_shortage import Refusal
 from django_backwave.worker.database.connections import is_usable
 from django_backwave.worker.database.external_pooler import ConnectionOpener
 from django_backwave.worker.database.sessions import is_worker_connection
-from django_backwave.worker.database.shortage import Refusal
 
 #: After waiting this long for another slot's connection, a slot asks for an idle connection to be closed.
 ASK_FOR_ROOM_AFTER_SECONDS = 2.0
@@ -60,7 +60,7 @@ def forward_refusals_to(worker: Callable[[Refusal], None] | None) -> None:
 
 def handle_refusal(refusal: Refusal, waiter: slot_connections.ConnectionWaiter | None = None) -> None:
     """In the worker, log a refusal, and make room if the waiting thread asks for that."""
-    shortage.log_first_refusal(refusal)
+    connection_shortage.log_first_refusal(refusal)
     if refusal.room_since is not None:
         slot_connections.ask_for_room(refusal.room_since, waiter)
 
@@ -129,19 +129,19 @@ def _should_give_up(wait: ConnectWait, connection: Any, waited: float) -> bool:
 
 
 def _may_try_connect(alias: str) -> bool:
-    return not reserved.current.is_confirmation_overdue() and shortage.take_turn_to_connect(alias)
+    return not reserved.current.is_confirmation_overdue() and connection_shortage.take_turn_to_connect(alias)
 
 
 def _keep_unless_reserved(raw: Any, alias: str) -> Any:
     """Return a new connection. If the poller or the heartbeat may need its place, close it and raise."""
     if (
-        shortage.was_refused_recently()
+        connection_shortage.was_refused_recently()
         and not reserved.current.is_poller_or_heartbeat()
         and not reserved.current.confirm()
     ):
         raw.close()
         raise NoRoom("too many connections: the worker keeps the last ones for its own threads")
-    shortage.record_connect(alias)
+    connection_shortage.record_connect(alias)
     return raw
 
 
@@ -150,7 +150,7 @@ def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, co
 
     The worker's own threads ask immediately, because without them leases expire and no slot gets a job.
     """
-    shortage.record_refusal(waiter.alias, comes_first=comes_first)
+    connection_shortage.record_refusal(waiter.alias, comes_first=comes_first)
     since = -math.inf if comes_first else slot_connections.oldest_wait_started_at(waiter)
     refusal = Refusal(
         waiter.alias, error, since if clock.monotonic() - since >= ASK_FOR_ROOM_AFTER_SECONDS else None
@@ -178,5 +178,5 @@ def _is_raw_usable(raw: Any, connection: Any) -> bool:
 def _reset_after_fork() -> None:
     forward_refusals_to(None)
     reserved.current = reserved.ConnectionConfirmations()
-    for module in (slot_connections, leaked_connections, shortage):
+    for module in (slot_connections, leaked_connections, connection_shortage):
         module.reset_after_fork()

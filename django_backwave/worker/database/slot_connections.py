@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from django_backwave.worker import clock
-from django_backwave.worker.database import connect_timeout, leaked_connections, shortage
+from django_backwave.worker.database import connect_timeout, connection_shortage, leaked_connections
 from django_backwave.worker.database.connections import (
     IDLE_TIMEOUT_SECONDS,
     connections_of_all_threads,
@@ -101,7 +101,7 @@ def lend(open_ones: list[Any]) -> None:
     _lent.connections = lent
     with _state.lock:
         for connection in lent:
-            if shortage.was_refused_recently():
+            if connection_shortage.was_refused_recently():
                 _hand_over_or_keep_spare(connection)
             else:
                 _state.idle[connection] = clock.monotonic()
@@ -122,7 +122,7 @@ def take_back_lent() -> None:
 
 def give_up_during_shortage(connection: Any) -> None:
     """During a shortage, give up a connection that has no open transaction. The next query reconnects."""
-    if shortage.was_refused_recently() and connection.connection is not None:
+    if connection_shortage.was_refused_recently() and connection.connection is not None:
         lend([connection])
         take_back_lent()
 
@@ -158,7 +158,7 @@ def take_idle(waiter: ConnectionWaiter) -> Any:
         free = (
             each
             for each in _state.idle
-            if isinstance(each, _SpareConnection) or shortage.was_refused_recently()
+            if isinstance(each, _SpareConnection) or connection_shortage.was_refused_recently()
         )
         found = next(filter(waiter.can_use, free), None)
         return None if found is None else _detach_raw(found)
@@ -171,7 +171,7 @@ def wait_for_hand_over(waiter: ConnectionWaiter) -> Any:
             return None
         _state.sleeping.append(waiter)
     try:
-        waiter.served.wait(shortage.RETRY_INTERVAL_SECONDS * (0.5 + 0.5 * clock.random()))
+        waiter.served.wait(connection_shortage.RETRY_INTERVAL_SECONDS * (0.5 + 0.5 * clock.random()))
     finally:
         with _state.lock:
             _state.sleeping.remove(waiter)
@@ -200,7 +200,7 @@ def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
         now = clock.monotonic()
         if since <= _state.room_since or now >= _state.room_until:
             _state.room_since, _state.room_for = since, waiter
-        _state.room_until = now + shortage.CONNECT_PAUSE_SECONDS
+        _state.room_until = now + connection_shortage.CONNECT_PAUSE_SECONDS
         leaked_connections.close_unused()
 
 
@@ -246,7 +246,7 @@ def _take_room_request(*, before: float) -> bool:
 
 
 def _make_room(connection: Any) -> None:
-    shortage.pause_connects([connection.alias])
+    connection_shortage.pause_connects([connection.alias])
     _close(connection)
 
 

@@ -25,7 +25,7 @@ from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.child import ChildProcess, CleanExit, format_exit_code
-from django_backwave.worker.processes.companions import Companions
+from django_backwave.worker.processes.companion_programs import Companions
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.dead_workers_thread import DeadWorkersThread
 from django_backwave.worker.processes.liveness_probe import HeartbeatFile

@@ -28,7 +28,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job, Schedule
 from django_backwave.store.operate.run_again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
-from django_backwave.worker.running.binding import load_arguments
+from django_backwave.worker.running.argument_binding import load_arguments
 from tests.admin.conftest import staff
 from tests.app.models import Entry, GiftVoucher, Seat, Voucher
 from tests.client.arguments import damaged

@@ -11,7 +11,7 @@ from django.db import DatabaseError, connections, transaction
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
-from django_backwave.store.latches.stranded import StrandedChildScan
+from django_backwave.store.latches.stranded_children import StrandedChildScan
 from django_backwave.store.latches.sweep import LatchSweeper
 from tests import factories
 from tests.clusters.ledger import jobs, orders

@@ -23,7 +23,7 @@ from django_backwave.store.claim.release import release_unknown_leases
 from django_backwave.store.database import clock
 from django_backwave.store.maintenance.expire import expire, expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.operate.adjust import reschedule, run_now
+from django_backwave.store.operate.change_jobs import reschedule, run_now
 from django_backwave.store.operate.pause import pause
 from django_backwave.store.running.heartbeat import register_worker, renew
 from tests.factories import (

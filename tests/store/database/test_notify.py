@@ -26,7 +26,7 @@ from django_backwave.store.database.notify import (
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
 from django_backwave.store.maintenance.expire import expire_dead_worker
 from django_backwave.store.operate.actions import requeue
-from django_backwave.store.operate.adjust import change, reschedule, run_now
+from django_backwave.store.operate.change_jobs import change, reschedule, run_now
 from django_backwave.store.settle.settle import settle_and_claim
 from tests.factories import (
     FAILED,

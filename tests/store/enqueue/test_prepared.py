@@ -21,9 +21,9 @@ from django_backwave.exceptions import CannotResolve, OperationExpired, Operatio
 from django_backwave.models import Job, Key, Operation
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, Severity
-from django_backwave.store.enqueue import prepared
+from django_backwave.store.enqueue import prepared_enqueues
 from django_backwave.store.enqueue.enqueue import insert_many, insert_one
-from django_backwave.store.enqueue.prepared import EnqueueCommand, execute_command, resolve
+from django_backwave.store.enqueue.prepared_enqueues import EnqueueCommand, execute_command, resolve
 from django_backwave.store.enqueue.unique import keys, result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune_operations
@@ -168,15 +168,15 @@ def test_a_plain_enqueue_of_a_generation_that_has_ended_counts():
 def test_a_plain_enqueue_that_arrives_and_ends_meanwhile_counts(monkeypatch):
     """After this call has looked for its job, and before it has locked the key."""
     given = keyed(OnConflict.NEW_GENERATION, plain=True, queue="mail")
-    look = prepared._find_job
+    look = prepared_enqueues._find_job
 
     def look_too_early(job, using):
-        monkeypatch.setattr(prepared, "_find_job", look)
+        monkeypatch.setattr(prepared_enqueues, "_find_job", look)
         keys.enqueue([given.job], using=using, now=NOW)
         [taken] = claim("mail", 1, worker=WORKER, lease=LEASE, using=using, now=NOW)
         send(report(taken))
 
-    monkeypatch.setattr(prepared, "_find_job", look_too_early)
+    monkeypatch.setattr(prepared_enqueues, "_find_job", look_too_early)
     with transaction.atomic():
         landed = carried(given, now=after(1)).result
 
@@ -292,7 +292,9 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
 
 def test_an_outage_is_raised_and_not_given_as_an_answer(monkeypatch):
     monkeypatch.setattr(
-        prepared, "_resolve_with_tombstone", Mock(side_effect=OperationalError("the server has gone away"))
+        prepared_enqueues,
+        "_resolve_with_tombstone",
+        Mock(side_effect=OperationalError("the server has gone away")),
     )
 
     with pytest.raises(OperationalError, match="gone away"):
@@ -344,7 +346,7 @@ def test_a_late_replacement_fails():
     given = keyed(OnConflict.REPLACE, plain=True, priority=9)
     assert resolved(given) is Resolution.NOT_APPLIED
     with pytest.raises(IntegrityError):
-        prepared.enqueue_by_key([given.job], lambda _: given, using="default", now=after(1))
+        prepared_enqueues.enqueue_by_key([given.job], lambda _: given, using="default", now=after(1))
     assert not Job.objects.filter(priority=9, state=JobState.READY).exists()
 
 

@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_backwave import JobState
 from django_backwave.core.latches import BY_HAND
 from django_backwave.models import Job, Latch
-from django_backwave.store.latches import stranded
+from django_backwave.store.latches import stranded_children
 from django_backwave.worker import clock, maintenance
 from tests.factories import SUCCEEDED, second_connection
 from tests.store.latches.handlers import render
@@ -28,7 +28,7 @@ def strand(*children, ended_as=JobState.SUCCEEDED):
 
 
 def step():
-    return [str(pk) for pk in stranded.StrandedChildScan().step(using="default")]
+    return [str(pk) for pk in stranded_children.StrandedChildScan().step(using="default")]
 
 
 def test_only_a_child_whose_latches_are_all_open_is_freed():
@@ -92,9 +92,9 @@ def test_its_row_becomes_what_the_parents_end_makes_of_another(task, outcome):
 
 def test_a_latch_that_is_shut_before_the_lock_holds_the_child(monkeypatch):
     strand(child := one(one()))
-    release = stranded._free_or_cancel
+    release = stranded_children._free_or_cancel
     monkeypatch.setattr(
-        stranded, "_free_or_cancel", lambda *args: strand(child, ended_as=None) or release(*args)
+        stranded_children, "_free_or_cancel", lambda *args: strand(child, ended_as=None) or release(*args)
     )
 
     assert (step(), states(child)) == ([], "waiting")
@@ -113,7 +113,7 @@ def test_a_locked_child_is_left_for_the_next_walk():
 
 @pytest.mark.parametrize("size", [1, 2, 5, 7])
 def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
-    monkeypatch.setattr(stranded, "BATCH_SIZE", size)
+    monkeypatch.setattr(stranded_children, "BATCH_SIZE", size)
     parent, now, lost = one(), timezone.now(), []
     for queue, priority, hours in product("ab", (-1, 1), (1, 2)):
         later = now + timedelta(hours=hours)
@@ -122,7 +122,7 @@ def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
         lost.append(child)
     strand(*lost)
 
-    walk, freed, steps = stranded.StrandedChildScan(), [], 0
+    walk, freed, steps = stranded_children.StrandedChildScan(), [], 0
     while not steps or walk.is_under_way:
         freed += walk.step(using="default")
         steps += 1
@@ -133,7 +133,7 @@ def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
 
 
 def test_a_worker_walks_seldom_and_says_what_it_has_freed(monkeypatch):
-    monkeypatch.setattr(stranded, "BATCH_SIZE", 2)
+    monkeypatch.setattr(stranded_children, "BATCH_SIZE", 2)
     at = 0
     monkeypatch.setattr(clock, "monotonic", lambda: at)
     first, _, last = many(3, one())
@@ -163,7 +163,7 @@ def test_without_waiting_jobs_a_walk_is_two_reads():
 @pytest.mark.process
 def test_a_drain_runs_a_stranded_child_behind_a_full_slice():
     parent = one(run_after=timezone.now() + timedelta(days=1))
-    many(stranded.BATCH_SIZE, parent, queue_name="a")
+    many(stranded_children.BATCH_SIZE, parent, queue_name="a")
     strand(child := one(parent))
 
     drain = support.run_worker("--drain", BACKWAVE_TEST_MODULES="tests.store.latches.handlers")

@@ -20,7 +20,7 @@ from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store.database import clock
 from django_backwave.store.limits import gates
 from django_backwave.store.maintenance import clock_rewind
-from django_backwave.store.operate.adjust import reschedule
+from django_backwave.store.operate.change_jobs import reschedule
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock_watch
 from tests.factories import (

@@ -9,7 +9,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
-from django_backwave.store.operate import adjust
+from django_backwave.store.operate import change_jobs
 from tests.factories import NOW, WORKER, after, claim, claimed, contents, ready, row, second_connection
 from tests.store.races import behind, needs_row_locks, race
 
@@ -22,9 +22,9 @@ OTHERS = sorted(set(JobState) - {*PENDING, JobState.RUNNING})
 
 LATER = after(3600)
 CALLS = {
-    "reschedule": lambda ids, **options: adjust.reschedule(ids, LATER, **options),
-    "run_now": adjust.run_now,
-    "change": lambda ids, **options: adjust.change(ids, priority=7, queue="mail", **options),
+    "reschedule": lambda ids, **options: change_jobs.reschedule(ids, LATER, **options),
+    "run_now": change_jobs.run_now,
+    "change": lambda ids, **options: change_jobs.change(ids, priority=7, queue="mail", **options),
 }
 WRITTEN = {
     "reschedule": {"due_at": LATER},
@@ -83,12 +83,12 @@ def test_a_finished_job_is_left_alone(verb, state):
 def test_priority_and_queue_change_alone():
     job = ready(priority=3, queue="mail")
 
-    adjust.change([job.pk], priority=-100, using="default")
+    change_jobs.change([job.pk], priority=-100, using="default")
     assert (row(job).priority, row(job).queue) == (-100, "mail")
-    adjust.change([job.pk], queue="other", using="default")
+    change_jobs.change([job.pk], queue="other", using="default")
     assert (row(job).priority, row(job).queue) == (-100, "other")
     with pytest.raises(ValueError, match="a priority, a queue, or both"):
-        adjust.change([job.pk], using="default")
+        change_jobs.change([job.pk], using="default")
 
 
 def test_each_effect_is_recorded_under_the_operators_name():

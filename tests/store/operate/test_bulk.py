@@ -10,7 +10,7 @@ from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
 from django_backwave.store.enqueue.enqueue import insert_many
-from django_backwave.store.operate import actions, adjust, bulk
+from django_backwave.store.operate import actions, bulk, change_jobs
 from tests.factories import NOW, after, claimed, contents, new_job, ready, row
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
@@ -118,7 +118,7 @@ def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
     cancel = actions.cancel
 
     def late(job_ids, **options):
-        adjust.change([moved], queue="other", using="default")
+        change_jobs.change([moved], queue="other", using="default")
         return cancel(job_ids, **options)
 
     monkeypatch.setattr(actions, "cancel", late)

@@ -13,7 +13,7 @@ from django.db import connections
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.work import NewJob
 from django_backwave.models import Key
-from django_backwave.store.database import clock, compiled, held_keys
+from django_backwave.store.database import clock, compiled, locked_keys
 from django_backwave.store.database.compiled import Statement, compile_insert
 from django_backwave.store.database.locking import skip_locked
 from django_backwave.store.database.upsert import upsert
@@ -54,7 +54,7 @@ def _lock_key_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> 
                 ),
             )
         )
-        held_keys.record_locked(firsts, using=using)
+        locked_keys.record_locked(firsts, using=using)
         at = to_utc(rows[0].used_at)
     else:
         at = clock.read(using, now)
@@ -86,7 +86,7 @@ def insert_or_lock(rows: Iterable[Key], using: str) -> None:
     """
     rows = sorted(rows, key=lambda row: lock_order(row.pk, using))
     upsert(Key, rows, ["used_at"], using=using)
-    held_keys.record_locked((row.pk for row in rows), using=using)
+    locked_keys.record_locked((row.pk for row in rows), using=using)
 
 
 def lock_order(key_id: UUID, using: str) -> bytes:

@@ -23,7 +23,7 @@ from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.expire import expire, expire_dead_worker
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.operate.adjust import change
+from django_backwave.store.operate.change_jobs import change
 from tests.app.models import Invoice
 from tests.client.keyed import Size
 from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send

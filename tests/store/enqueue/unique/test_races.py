@@ -18,7 +18,7 @@ from django_backwave.store.enqueue.unique import result
 from django_backwave.store.maintenance import retention
 from django_backwave.store.maintenance.retention import prune
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.operate.adjust import run_now
+from django_backwave.store.operate.change_jobs import run_now
 from django_backwave.store.running.heartbeat import renew
 from tests.app.models import Entry
 from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send

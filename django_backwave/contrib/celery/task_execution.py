@@ -32,8 +32,8 @@ from django_backwave.contrib.celery import (
     start_marks,
     untraced_outcomes,
 )
+from django_backwave.contrib.celery.deferred_sends import HeldFollowUps
 from django_backwave.contrib.celery.definitions import CHORD_UNLOCK_TASK
-from django_backwave.contrib.celery.follow_ups import HeldFollowUps
 from django_backwave.contrib.celery.history import TaskHistory, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit

@@ -1,7 +1,7 @@
 """Holds back the retries, replacements and next steps that a running task sends.
 
 They are written in the same transaction as the task's outcome, and so exactly once.
-The one exception is ``_write_retry_early`` in ``running.py``.
+The one exception is ``_write_retry_early`` in ``task_execution.py``.
 """
 
 from typing import Any
