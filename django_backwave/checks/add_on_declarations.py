@@ -1,6 +1,7 @@
-"""Reads what the project has declared with add-ons, without importing an add-on that it doesn't use.
+"""Reads the project's declared schedules and message receivers, without importing a feature that is unused.
 
-To declare something, the project must have imported the add-on's module.
+To declare one of these, the project must have imported the feature's module. So if that module is not in
+``sys.modules``, nothing is declared.
 """
 
 from __future__ import annotations
@@ -27,5 +28,8 @@ def may_have_schedules() -> bool:
 
 
 def modules_of_schedules() -> dict[str, str]:
-    """Return the module of each schedule by name, except for those that Django's startup declares."""
+    """Return the module that declares each schedule, by the schedule's name.
+
+    Omits the schedules that are declared during Django's startup, because every worker finds those.
+    """
     return import_module(_SCHEDULES).declaring_modules() if may_have_schedules() else {}

@@ -19,13 +19,13 @@ def check_celery(**_: Any) -> list[CheckMessage]:
     if not conf.has_celery():
         return list(_check_incomplete_setup())
     if getattr(settings, "ROOT_URLCONF", None):
-        with suppress(Exception):  # Django reports it
+        with suppress(Exception):  # Django's own check reports a broken URL configuration
             get_resolver().url_patterns  # noqa: B018 - views may define tasks and receivers
     try:
         discovery.discover()
-    except Exception:  # other checks report it
+    except Exception:  # check_handlers reports a module that fails to import
         return []
-    from django_backwave.checks import celery_app  # which imports Celery
+    from django_backwave.checks import celery_app  # imported only now, because it imports Celery
 
     return list(celery_app.check_celery_app())
 

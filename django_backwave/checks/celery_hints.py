@@ -1,9 +1,13 @@
-"""Builds hints that name Celery settings as the app spells them, which depends on its configuration."""
+"""Builds the hints of the Celery checks, with each setting spelled as in the project's own configuration.
+
+For example, ``broker_url`` may be ``CELERY_BROKER_URL`` or ``BROKER_URL``, depending on the app's namespace.
+"""
 
 import os
 from typing import Any
 
-#: The names that an app without a namespace reads from Django's settings, or from a module of Celery 3.
+#: Celery 3's names for the settings. An app without a namespace reads these names from Django's settings, or
+#: from an old-style configuration module.
 _OLD_NAMES = {
     "broker_transport": "BROKER_TRANSPORT",
     "broker_url": "BROKER_URL",
@@ -15,7 +19,7 @@ _OLD_NAMES = {
 
 
 def broker_hint(app: Any) -> str:
-    """Return the steps that make an app send its tasks to ``backwave://``."""
+    """Return a hint that tells the user how to make a Celery app send its tasks to ``backwave://``."""
     steps = [_how_to_set(app, "broker_url", '"backwave://"', argument="broker")]
     for setting in ("broker_write_url", "broker_transport"):
         if app.conf.get(setting):
@@ -25,7 +29,7 @@ def broker_hint(app: Any) -> str:
 
 
 def result_backend_hint(app: Any) -> str:
-    """Return the steps that give an app a result backend that works."""
+    """Return a hint that tells the user how to configure a working result backend for a Celery app."""
     steps = [
         _how_to_set(app, "result_backend", 'the URL of your Redis or "django-db"', argument="backend"),
         *_environment_removal_hints("CELERY_RESULT_BACKEND"),

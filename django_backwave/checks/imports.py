@@ -1,4 +1,4 @@
-"""Reads what a module imports from its source, for the checks that must not import it themselves."""
+"""Finds out what a module imports by parsing its source, so that a check need not run those imports."""
 
 import ast
 import inspect

@@ -39,12 +39,12 @@ def app_sources() -> Iterator[tuple[str, str]]:
                         yield module, path.read_text(encoding="utf-8", errors="replace")
 
 
-def find_modules_using_decorator(texts: Mapping[str, str], package: str, decorator: str) -> list[str]:
-    """Return the modules in ``texts`` that use a package's decorator without a ``backend=`` argument."""
+def find_modules_using_decorator(sources: Mapping[str, str], package: str, decorator: str) -> list[str]:
+    """Return the modules whose source uses a package's decorator without a ``backend=`` argument."""
     imports = re.compile(rf"^from {package}[\w.]* import (\([^)]*|.*)\b{decorator}\b(?! as)", re.MULTILINE)
     uses = re.compile(rf"^@{decorator}\b(?!.*backend=)", re.MULTILINE)
     return [
         module
-        for module, text in texts.items()
+        for module, text in sources.items()
         if f"@{decorator}" in text and imports.search(text) and uses.search(text)
     ]

@@ -19,7 +19,7 @@ from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import seconds_in_range
 from django_backwave.store.common import reactions
 
-#: Keys whose values must never appear in a message.
+#: The keys of ``BACKWAVE`` whose values are secret, and so must never appear in a check's message.
 SECRET_KEYS = {"METRICS_TOKEN"}
 
 
@@ -74,8 +74,8 @@ def _backwave_backend_options() -> Iterator[tuple[str, Any]]:
             yield alias, backend.options
 
 
-def _check_unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
-    for key in given.keys() - conf.DEFAULTS.keys():
+def _check_unknown_keys(configured: dict[str, Any]) -> Iterator[CheckMessage]:
+    for key in configured.keys() - conf.DEFAULTS.keys():
         yield Error(
             f"BACKWAVE has the unknown key {key!r}.",
             hint=f"The keys are: {', '.join(sorted(conf.DEFAULTS))}.",
@@ -83,10 +83,10 @@ def _check_unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
         )
 
 
-def _check_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_values(configured: dict[str, Any]) -> Iterator[CheckMessage]:
     for key, (holds, rule) in RULES.items():
-        if key in given and not holds(conf.value(key)):
-            got = "" if key in SECRET_KEYS else f", got {given[key]!r}"
+        if key in configured and not holds(conf.value(key)):
+            got = "" if key in SECRET_KEYS else f", got {configured[key]!r}"
             yield Error(
                 f"BACKWAVE[{key!r}] must be {rule}{got}.",
                 hint=f"The default is {conf.DEFAULTS[key]!r}.",
@@ -94,8 +94,8 @@ def _check_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
             )
 
 
-def _check_thresholds(given: dict[str, Any]) -> Iterator[CheckMessage]:
-    if isinstance(thresholds := given.get("THRESHOLDS"), dict):
+def _check_thresholds(configured: dict[str, Any]) -> Iterator[CheckMessage]:
+    if isinstance(thresholds := configured.get("THRESHOLDS"), dict):
         for fault in _threshold_errors(thresholds, "BACKWAVE['THRESHOLDS']", allows_queues=True):
             yield Error(
                 fault,
@@ -127,13 +127,13 @@ def _queue_threshold_errors(queues: Any, path: str) -> Iterator[str]:
         yield from _threshold_errors(thresholds, f"{path}[{queue!r}]", allows_queues=False)
 
 
-def _check_short_retention(given: dict[str, Any]) -> Iterator[CheckMessage]:
+def _check_short_retention(configured: dict[str, Any]) -> Iterator[CheckMessage]:
     for key in ("KEEP_DONE", "KEEP_DEAD", "KEEP_RECEIVED"):
         what = (
             "forget messages that soon" if key == "KEEP_RECEIVED" else "delete jobs that soon after their end"
         )
-        seconds = seconds_in_range(given.get(key))
-        if seconds and seconds < 3600 and not isinstance(given[key], timedelta):
+        seconds = seconds_in_range(configured.get(key))
+        if seconds and seconds < 3600 and not isinstance(configured[key], timedelta):
             yield Warning(
                 f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers {what}.",
                 hint=f"A number means seconds. Write timedelta(days={seconds:g}), or, if seconds are meant, "

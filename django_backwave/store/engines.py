@@ -40,7 +40,7 @@ class Engine(Protocol):
     def insert_latches(
         self, parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str
     ) -> None:
-        """Insert a latch for each pair of parent and child."""
+        """Insert a latch (the row that makes a child wait for a parent) for each pair of parent and child."""
 
     def scan(self, queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
         """Return the queues with ready jobs, each with the seconds until its earliest job is due."""
@@ -77,7 +77,7 @@ class Engine(Protocol):
 
     @property
     def settle_and_claim(self) -> SettleAndClaim | None:
-        """The function that settles and claims in one statement, or None if the database has none."""
+        """The function that settles and claims in one statement, or None if the database can't do that."""
 
     def complete(
         self, settlement: Settlement, *, worker: str, using: str, now: datetime | None
@@ -99,7 +99,7 @@ class Engine(Protocol):
         """Return the next job of each lane that has one."""
 
     def read_gates(self, keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
-        """Read the rows of these gates and their places, without a lock."""
+        """Read the state of these limits, without a lock: their ``Limit`` rows and their ``Place`` rows."""
 
     def start(
         self,
@@ -111,7 +111,7 @@ class Engine(Protocol):
         using: str,
         now: datetime | None,
     ) -> StartedGrants:
-        """Lease a job from its lane for each grant that is still valid."""
+        """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds."""
 
 
 def get_engine(using: str) -> Engine:

@@ -29,9 +29,10 @@ def held_leases(
     return leases.of(job_ids).held_by(worker, attempt).live(clock.current_time(using, now))
 
 
-#: The same guard as SQL, for a batch: ``j`` is the job's row, and ``v`` holds the values sent for that job.
-#: The guard runs in a subquery that locks the row. ``+ 0`` keeps PostgreSQL from using the lease index,
-#: which looks empty in outdated statistics and is ten times slower than the primary key.
+#: The condition of ``held_leases()`` as SQL, for a batch. ``j`` is the job's row, ``v`` holds the id and the
+#: attempt that the worker has sent, and ``{instant}`` is the SQL for the current time. The condition runs in
+#: a subquery that locks the row. ``+ 0`` keeps PostgreSQL from using the index on leases: that index looks
+#: empty in outdated statistics, and is ten times slower than the primary key.
 GUARD = f"""
     j.id = v.id
     AND j.state + 0 = {JobState.RUNNING.value}
@@ -41,9 +42,12 @@ GUARD = f"""
 """
 
 
-def single_job_guard_sql(instant: str) -> str:
-    """Return ``GUARD`` for one job, with the parameters ``id`` and ``attempt``. Works on every database."""
-    return GUARD.format(instant=instant).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
+def single_job_guard_sql(now_sql: str) -> str:
+    """Return the fence's SQL condition for one job, with the parameters ``id``, ``attempt`` and ``worker``.
+
+    ``now_sql`` is the SQL for the current time. The condition works on every database.
+    """
+    return GUARD.format(instant=now_sql).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
 
 
 def find_still_held(

@@ -34,7 +34,7 @@ class LatestGeneration(NamedTuple):
 
 
 def is_hidden_from_workers(using: str) -> bool:
-    """Whether this connection is inside a test's transaction, so that no worker can see its writes."""
+    """Whether this connection is inside a transaction, such as a test's, whose writes no worker can see."""
     return connections[using].in_atomic_block
 
 
@@ -99,7 +99,8 @@ class EndListener:
             return None
         connection = _dedicated_connection(alias)
         try:
-            if is_behind_pooler(connection):  # the LISTEN would stay on a session that other clients reuse
+            # A pooler would leave our LISTEN active on a server session that other clients then reuse.
+            if is_behind_pooler(connection):
                 raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
             return cls(
                 connection,
@@ -113,7 +114,8 @@ class EndListener:
     def __init__(self, connection: BaseDatabaseWrapper, subscription: notify.Subscription) -> None:
         self._raw, connection.connection = connection.connection, None
         self._subscription = subscription
-        self._descriptor = subscription.fileno()  # saved, because a lost connection no longer reports it
+        # Save the file descriptor, because the driver no longer reports it once the connection is lost.
+        self._descriptor = subscription.fileno()
         self._closing = threading.Lock()
 
     def fileno(self) -> int:

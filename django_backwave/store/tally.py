@@ -1,4 +1,7 @@
-"""Writes the tally: the counts of attempts over time. A writer locks ``LOCK_ROW``, or fails immediately."""
+"""Writes the tally, which is the stored counts of attempts over time.
+
+Only one process may write at a time. It locks the row ``LOCK_ROW_ID``, and other writers fail immediately.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,10 +31,10 @@ LOCK_ROW = UUID(int=1)
 #: How long to wait for a row that another transaction has locked.
 LOCK_WAIT_SECONDS = 0.5
 
-#: The maximum number of rows that one roll-up moves, and that it deletes per span.
+#: The maximum number of rows that one ``roll_up()`` merges, and of old rows that it deletes per resolution.
 ROLL_UP_BATCH_SIZE = 5_000
 
-#: Higher counts, which only a manual edit can cause, are capped. An overflowing sum would stop every roll-up.
+#: The cap for a stored count. Only a manual edit can exceed it, and an overflow would break ``roll_up()``.
 MAX_COUNT = 2**53
 
 _SUM_COLUMNS = ("count", "seconds", "waited")
@@ -42,7 +45,7 @@ class TallyLocked(Exception):
 
 
 def add_counts(sums: Sums, *, using: str) -> None:
-    """Add sums to the per-minute rows that are not rolled up yet, atomically. Raises TallyLocked."""
+    """Add attempt counts and durations to the newest per-minute rows, atomically. Raises TallyLocked."""
     with _hold_writer_lock(using):
         rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
         _insert_or_increment(
@@ -51,7 +54,10 @@ def add_counts(sums: Sums, *, using: str) -> None:
 
 
 def count_broker_copies(queue: str, *, same: int, different: int, using: str) -> None:
-    """Count a broker queue's duplicate messages. Needs no lock, because roll-ups don't move these rows."""
+    """Count a broker queue's duplicate messages, separately for the same and for different content.
+
+    This needs no writer lock, because ``roll_up()`` never touches these rows.
+    """
     counts = {SAME: same, DIFFERENT: different}
     sums: Sums = {
         TallyKey(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count
@@ -61,10 +67,10 @@ def count_broker_copies(queue: str, *, same: int, different: int, using: str) ->
 
 
 def roll_up(*, using: str) -> None:
-    """Move finished minutes into the longer spans, and delete old rows. Raises TallyLocked.
+    """Add the counts of past minutes to the minute, hour and all-time totals, and delete old rows.
 
-    This way a total changes once per minute instead of at each write. That matters while a running backup
-    makes the database keep old row versions.
+    Updating the totals here changes their rows once per minute instead of at each write. That keeps the table
+    small while a running backup makes the database keep old row versions. Raises TallyLocked.
     """
     rows, minute = Tally.objects.using(using), minute_of(clock.read(using))
     finished = rows.filter(span=Span.FRESH).exclude(minute=minute).readable()
@@ -76,12 +82,13 @@ def roll_up(*, using: str) -> None:
             _insert_or_increment(
                 span, sum_by_key((TallyKey(*row[1:-3]).rolled_up_to(span), row[-3:]) for row in moved), using
             )
-        gone = [row[0] for row in moved]
+        ids_to_delete = [row[0] for row in moved]
         for span, kept in RETENTION_MINUTES.items():
             ids = rows.filter(span=span).only("pk").readable().values_list("pk", flat=True)
-            gone += ids.filter(minute__lt=minute - kept)[:ROLL_UP_BATCH_SIZE]
-            gone += ids.filter(minute__gt=minute + 1)[:ROLL_UP_BATCH_SIZE]  # the clock has gone back
-        for batch in batched(gone, 500):
+            ids_to_delete += ids.filter(minute__lt=minute - kept)[:ROLL_UP_BATCH_SIZE]
+            # Also delete rows in the future, which remain after the database's clock was set back.
+            ids_to_delete += ids.filter(minute__gt=minute + 1)[:ROLL_UP_BATCH_SIZE]
+        for batch in batched(ids_to_delete, 500):
             rows.filter(pk__in=batch)._raw_delete(using)
 
 
@@ -97,7 +104,7 @@ def _hold_writer_lock(using: str) -> Iterator[None]:
 
 
 def _insert_or_increment(span: Span, sums: Sums, using: str) -> None:
-    """Insert rows, or add to the existing ones. Django's upsert can only replace values."""
+    """Insert tally rows, or add to the existing ones. This is raw SQL, as Django's upsert can't add."""
     connection = connections[using]
     quote = connection.ops.quote_name
     table, columns = quote(Tally._meta.db_table), ("id", "span", *TallyKey._fields, *_SUM_COLUMNS)
@@ -106,20 +113,22 @@ def _insert_or_increment(span: Span, sums: Sums, using: str) -> None:
         conflict, new = "ON DUPLICATE KEY UPDATE", "VALUES({})"
     old = {name: f"{table}.{quote(name)}" for name in _SUM_COLUMNS}
     old["count"] = f"CASE WHEN {old['count']} > {MAX_COUNT} THEN {MAX_COUNT} ELSE {old['count']} END"
-    adding = ", ".join(f"{quote(name)} = {old[name]} + {new.format(quote(name))}" for name in _SUM_COLUMNS)
+    updates = ", ".join(f"{quote(name)} = {old[name]} + {new.format(quote(name))}" for name in _SUM_COLUMNS)
     rows = (
-        (_row_id(span, kind), span.value, *kind, min(count, MAX_COUNT), *times)
-        for kind, (count, *times) in sums.items()
+        (_row_id(span, key), span.value, *key, min(count, MAX_COUNT), *times)
+        for key, (count, *times) in sums.items()
     )
     with connection.cursor() as cursor:
         for batch in batched(rows, 90):  # SQLite may take only 999 parameters
             values = ", ".join([f"({', '.join(['%s'] * len(columns))})"] * len(batch))
             cursor.execute(
-                f"INSERT INTO {table} ({', '.join(map(quote, columns))}) VALUES {values} {conflict} {adding}",
+                f"INSERT INTO {table} ({', '.join(map(quote, columns))}) VALUES {values} "
+                f"{conflict} {updates}",
                 list(chain.from_iterable(batch)),
             )
 
 
-def _row_id(span: Span, kind: TallyKey) -> str:
-    digest = blake2b("\0".join(map(str, (span.value, *kind))).encode(), digest_size=16).digest()
-    return UUID(bytes=digest, version=4).hex  # MariaDB refuses some values without a version
+def _row_id(span: Span, key: TallyKey) -> str:
+    digest = blake2b("\0".join(map(str, (span.value, *key))).encode(), digest_size=16).digest()
+    # Set the version bits, because MariaDB's UUID type refuses some values without them.
+    return UUID(bytes=digest, version=4).hex

@@ -1,1 +1,1 @@
-"""Leases due jobs to a worker, and releases the leases of a lost claim reply. Start at ``claim.py``."""
+"""Leases due jobs to a worker, and releases them if the worker never got the reply. Start at ``claim.py``."""

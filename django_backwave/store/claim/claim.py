@@ -34,9 +34,10 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
 
 
 def add_search_windows(request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimRequest:
-    """If the request skips paused job names, limit its search to one window of due jobs per priority.
+    """If the request skips paused job names, add the range of due jobs to search in each priority.
 
-    Without windows, each claim would read all the paused jobs at the head of the queue. A request with
+    Each range ("window") has a bounded number of jobs. Without that bound, each claim would read all the
+    paused jobs at the head of the queue. Only ``request.queue`` needs windows, because a request with
     ``skip_names`` never has ``more_queues``.
     """
     if not request.skip_names:
@@ -54,10 +55,11 @@ def add_search_windows(request: ClaimRequest, *, using: str, now: datetime | Non
 
 
 def sort_claim_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
-    """Sort the claimed jobs into queue order, and move ``start_after`` past the windows that are exhausted.
+    """Sort the claimed jobs into queue order, and set ``start_after``, where the next claim starts to search.
 
-    Without windows, the driver computes the next ``start_after`` from the jobs. The driver also resets that
-    hint from time to time, so that it finds earlier jobs that were locked or not yet due.
+    If this claim has searched a bounded range of jobs (``request.windows``) and left nothing to claim there,
+    ``start_after`` moves to the end of that range. Otherwise it is unchanged, and the driver moves it past
+    the claimed jobs. The driver also resets it from time to time, to find jobs that were locked or not due.
     """
     rank = {queue: number for number, queue in enumerate(request.queues)}
     result.jobs.sort(key=lambda job: (rank[job.queue], -job.priority, job.due_at, job.job_id.int))

@@ -27,15 +27,17 @@ def release_unknown_leases(
     and ``has_unknown_leases`` finds them. A job whose cancel was requested becomes CANCELLED.
     """
     with write_transaction(using):
-        # Use the order of the lease index. A worker's connection disables sorts, so any other order would
-        # make it scan all jobs.
+        # Order by the column of the index on leases. A worker's connection disables sorts, so any other
+        # order would make the database scan all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
         rows = skip_locked(leases, using=using).values_list(
             "pk", "attempt", IsNull(F("cancel_requested_at"), False)
         )
         held = {
-            AttemptKey(pk, attempt): apply_cancel_request(_RELEASE_DECISION) if asked else _RELEASE_DECISION
-            for pk, attempt, asked in rows
+            AttemptKey(pk, attempt): apply_cancel_request(_RELEASE_DECISION)
+            if is_cancelled
+            else _RELEASE_DECISION
+            for pk, attempt, is_cancelled in rows
         }
         released = [
             key for key in held if key not in known and _release_lease(key, held[key], worker, using, now)
@@ -54,14 +56,15 @@ def has_unknown_leases(
     return any(AttemptKey(*row) not in known for row in held)
 
 
-#: ``failures`` is a dummy: ``_release_lease`` keeps the row's own count.
+#: Returns a job to the queue. ``failures=0`` is never written, as ``_release_lease`` keeps the row's count.
 _RELEASE_DECISION = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
 
 
 def _release_lease(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
     kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
     values = end_columns.columns_for_decision(decision, clock.read(using, now), using) | kept
-    # ``started_at`` is set only if the attempt did run, and a failover has lost its outcome.
+    # Count the claim as unstarted only if ``started_at`` is NULL. If it is set, the handler did run, and a
+    # database failover has lost the attempt's outcome.
     values["unstarted"] = Case(When(started_at=None, then=Job.one_more_unstarted()), default="unstarted")
     count = fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
     failpoint("release: row written")

@@ -14,10 +14,10 @@ from django_backwave.store.common.paused_names import Windows
 
 
 class ScanResult(NamedTuple):
-    """What a scan has found."""
+    """The queues that have ready jobs, and when each queue's earliest job is due."""
 
     due: dict[str, float]  # by queue: seconds until its earliest ready job is due; <= 0 if it is due now
-    may_have_lanes: bool = True  # False if no job is WAITING, so that listing lanes would find nothing
+    may_have_lanes: bool = True  # False if no job is WAITING, so that no job can be waiting for a limit
 
 
 class ClaimRequest(NamedTuple):
@@ -29,9 +29,10 @@ class ClaimRequest(NamedTuple):
     lease: float  # seconds, for jobs without a lease of their own
     skip_names: tuple[str, ...] = ()  # the paused job names, plus the names in ``unable``
     start_after: tuple[QueuePosition, ...] = ()  # where earlier claims stopped, at most one per priority
-    windows: Windows | None = None  # where to search while names are paused; set by ``add_search_windows()``
+    # While job names are paused: the range of jobs to search in each priority. See ``add_search_windows()``.
+    windows: Windows | None = None
     more_queues: tuple[str, ...] = ()  # further queues to claim from, in order, if ``queue`` has too few jobs
-    unable: frozenset[str] = frozenset()  # for lanes only: the job names that only this worker skips
+    unable: frozenset[str] = frozenset()  # in a claim from lanes: the job names that only this worker skips
 
     @classmethod
     def from_command(cls, command: Claim, *, lease: float) -> ClaimRequest:
@@ -59,19 +60,19 @@ class ClaimResult(NamedTuple):
     jobs: list[Claimed]
     expired: list[ExpiredJob]  # cancelled, because they had not started in time
     skipped: int = 0  # how many stay READY, because they can't be prefetched and no slot was free
-    start_after: tuple[QueuePosition, ...] = ()  # the hint for the next request; may be unchanged
+    start_after: tuple[QueuePosition, ...] = ()  # the queue positions at which the next claim starts
     moved_to_lanes: tuple[tuple[str, str], ...] = ()  # queue and lane of each job that must wait for a limit
-    needs_release: bool = False  # the worker holds leases that are not in ``jobs``, and must hand them back
-    more: bool = False  # from lanes only: an immediate next claim may find a job
-    again_in: float = math.inf  # from lanes only: seconds until a limit may let a job start
+    needs_release: bool = False  # the worker has leased more jobs than ``jobs``, and must release the rest
+    more: bool = False  # in a claim from lanes: another claim may find a job immediately
+    again_in: float = math.inf  # in a claim from lanes: seconds until a limit may let a job start
 
     @property
     def not_run(self) -> int:
-        """How many jobs have left the queue without being run."""
+        """How many jobs the claim took out of the queue without leasing them: expired, or moved to a lane."""
         return len(self.expired) + len(self.moved_to_lanes)
 
     def as_event(self, command: Claim, *, sent_at: float, now: float) -> ClaimAnswered:
-        """Return the event that answers the driver's command."""
+        """Return this result as the event that tells the driver how its ``Claim`` command went."""
         return ClaimAnswered(
             now,
             command,
@@ -87,5 +88,6 @@ class ClaimResult(NamedTuple):
         )
 
 
-#: The grants that were still valid, each with the job that it started, or with None if its lane was empty.
+#: Each grant (a limit's permission to start one job) that was still valid, with the job that was started.
+#: The job is None if the grant's lane was empty.
 type StartedGrants = list[tuple[Grant, Claimed | None]]

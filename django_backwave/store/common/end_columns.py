@@ -1,9 +1,9 @@
-"""The column values to write when a job ends, including those that notify its waiters and children.
+"""The column values to write when a job ends. They also signal the end to ``wait()`` and to child jobs.
 
-Every UPDATE that can end a job takes its columns from here: ORM statements through ``dependent_columns``, and
-PostgreSQL's batches through ``dependent_columns_sql``. Two flags on the job's row show that something depends
-on its end, so jobs without them need no extra work. If ``awaited`` is set, the UPDATE notifies the callers of
-``wait()``. If ``latching`` is set, the job has children, and the UPDATE changes the flag to MUST_UNBLOCK.
+Every UPDATE that can end a job takes its columns from here: ORM statements through ``end_signal_columns``,
+and PostgreSQL's batches through ``end_signal_columns_sql``. Two flags on the job's row show that something
+depends on its end, so jobs without them need no extra work. If ``awaited`` is set, the UPDATE notifies the
+callers of ``wait()``. If ``latching`` is set, the job has children, and the UPDATE sets it to MUST_UNBLOCK.
 """
 
 from collections.abc import Sequence
@@ -24,12 +24,16 @@ from django_backwave.models.fields import ExactTextField
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import is_postgres
 
-#: Matches jobs that an operator has discarded. A requeue clears the cause, and other cancels write their own.
+#: Matches jobs that an operator has discarded. The cause identifies them reliably, because a requeue clears
+#: it, and any other cancel writes a different cause.
 DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 
 def dependent_columns(using: str, where: Q | None = None) -> dict[str, Any]:
-    """Return the UPDATE values that signal waiters and children, for all rows or those matching ``where``."""
+    """Return the UPDATE values that notify callers of ``wait()``, and flag a parent's children to be freed.
+
+    With ``where``, the values change only the rows that match it.
+    """
     values: dict[str, Any] = {"latching": RawSQL(_latching_flag_sql("", "true"), [], SmallIntegerField())}  # noqa: S611
     if is_postgres(using) and notify.is_enabled():
         values["awaited"] = RawSQL(  # noqa: S611
@@ -41,7 +45,11 @@ def dependent_columns(using: str, where: Q | None = None) -> dict[str, Any]:
 
 
 def dependent_columns_sql(has_ended: str, *, notifies: bool) -> str:
-    """Return ``dependent_columns`` as a SET clause for rows ``j`` with ``has_ended``. Bind ``PARAMETERS``."""
+    """Return SET assignments that notify callers of ``wait()``, and flag a parent's children to be freed.
+
+    They apply to the job rows ``j`` for which the SQL condition ``has_ended`` holds. The statement must also
+    bind ``END_SIGNAL_PARAMS``.
+    """
     awaited = _notify_waiters_sql("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
     return f"awaited = {awaited}, latching = {_latching_flag_sql('j.', has_ended)}"
 
@@ -76,14 +84,15 @@ def columns_for_decision(decision: Decision, at: datetime, using: str) -> dict[s
 
 
 def columns_for_end(state: JobState, cause: str, at: datetime | Expression, using: str) -> dict[str, Any]:
-    """Return the columns that end a job without an attempt."""
+    """Return the UPDATE values that end a job without running it, as an expiry or a quarantine does."""
     return {"state": state.value, "finished_at": at, "cause": cause, **dependent_columns(using)}
 
 
 def columns_for_cancel(where: Q, at: Any, *, using: str) -> dict[str, Any]:
     """Return the columns that cancel the rows that match ``where``, and leave the others alone.
 
-    Put these last in the UPDATE, because MySQL assigns from left to right.
+    Put these values last in the UPDATE. MySQL assigns from left to right, so a later value that reads
+    ``state`` would see the new state.
     """
     return {
         "finished_at": Case(When(where, then=at), default=F("finished_at")),
@@ -121,6 +130,7 @@ def cancel_expired(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list
         return []
     jobs = Job.objects.using(using).filter(pk__in=job_ids, expires_at__lte=at)
     jobs.filter(state__in=PENDING).update(**columns_for_end(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
-    # Read back which ones we cancelled: without row locks, somebody else may have changed a job first.
+    # Read back which jobs this UPDATE cancelled. SQLite has no row locks, so another process may have changed
+    # some of the jobs first.
     cancelled = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
     return list(starmap(ExpiredJob, cancelled.values_list("pk", "name")))

@@ -1,9 +1,9 @@
 """Lets a claim skip paused job names while reading only a bounded number of jobs.
 
-No index finds "the first due job with any other name", and one would slow down every claim. So a claim
-searches one window of at most ``WINDOW_SIZE`` jobs per priority, and returns where the window ends. The next
-claim begins there. Getting past 100,000 paused jobs at the head of a queue takes 100 claims, and a worker
-restarts from the head from time to time.
+No index finds "the first due job whose name is not paused", and such an index would slow down every claim. So
+a claim searches a *window*: a range of at most ``WINDOW_SIZE`` due jobs in each priority. It returns where
+the window ends, and the next claim begins there. Getting past 100,000 paused jobs at the head of a queue
+takes 100 claims. A worker restarts from the head from time to time.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,13 +22,13 @@ from django_backwave.store.database import clock
 #: How many jobs per priority one claim examines.
 WINDOW_SIZE = 1000
 
-#: The lookups that select one range of the claim's index.
+#: Keyword arguments for ``filter()`` that select one contiguous range of ready jobs, by due time and id.
 type IndexRange = dict[str, datetime | UUID]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Window:
-    """The due jobs of one priority with ``after`` < position <= ``end``. None leaves that side open."""
+    """A range of one priority's due jobs: beyond ``after``, up to and including ``end``. None is no bound."""
 
     after: QueuePosition | None
     end: QueuePosition | None
@@ -36,18 +36,18 @@ class Window:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Windows:
-    """The names that a claim skips, and the window that it searches in each priority, highest first."""
+    """The paused job names that a claim skips, and the range of jobs that it searches in each priority."""
 
     names: tuple[str, ...]
     by_priority: dict[int, Window]
 
     def index_ranges(self, priority: int) -> Iterator[IndexRange]:
-        """Yield the index ranges that make up a priority's window, in queue order."""
+        """Yield the filters that together select the jobs to search in this priority, in queue order."""
         window = self.by_priority[priority]
         return _index_ranges(window.after, window.end)
 
     def ends(self) -> tuple[QueuePosition, ...]:
-        """Return where the windows end, which is where the next ones begin."""
+        """Return the last queue position searched in each priority. The next claim continues from there."""
         return tuple(filter(None, (window.end or window.after for window in self.by_priority.values())))
 
 
@@ -60,34 +60,34 @@ def find_windows(
     using: str,
     now: datetime | None,
 ) -> Windows:
-    """Return the window of each priority, which begins after that priority's position in ``start_after``."""
-    begun = {position.priority: position for position in start_after}
+    """Return the range of jobs to search in each priority: the next ``WINDOW_SIZE`` after ``start_after``."""
+    start_positions = {position.priority: position for position in start_after}
     windows = {}
     for priority in priorities:
         due = queue.filter(priority=priority, due_at__lte=clock.statement_time(using, now))
-        after = begun.get(priority)
+        after = start_positions.get(priority)
         windows[priority] = Window(after=after, end=_find_window_end(due, priority, after))
     return Windows(names=tuple(names), by_priority=windows)
 
 
 def _find_window_end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
     """Return the position of the ``WINDOW_SIZE``-th due job beyond ``after``, or None if there are fewer."""
-    room = WINDOW_SIZE
+    remaining = WINDOW_SIZE
     for index_range in _index_ranges(after, None):
         positions = (
             due.filter(**index_range).order_by(timestamp_order("due_at"), "pk").values_list("due_at", "pk")
         )
-        for at, job_id in positions[room - 1 : room]:
+        for at, job_id in positions[remaining - 1 : remaining]:
             return QueuePosition(priority, to_utc(at), job_id)
-        room -= positions[:room].count()
+        remaining -= positions[:remaining].count()
     return None
 
 
 def _index_ranges(after: QueuePosition | None, end: QueuePosition | None) -> Iterator[IndexRange]:
-    """Split the positions beyond ``after`` and up to ``end`` into ranges of the claim's index, in order.
+    """Yield filters that together select the jobs beyond ``after`` and up to ``end``, in queue order.
 
-    Many jobs may have the same due time, so a position is (due_at, id). Not every database can serve a
-    comparison of such pairs, or the equivalent OR, from one range of an index.
+    Many jobs may have the same due time, so a position is the pair (due_at, id). Not every database can use
+    an index for a comparison of pairs, or for the equivalent OR. So each filter is one simple index range.
     """
     between: IndexRange = {}
     if after and end and after.due_at == end.due_at:

@@ -18,7 +18,7 @@ def jobs_in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
 
 
 def ready_jobs(using: str) -> Readable[Job]:
-    """Return the READY jobs, due or not. These are the rows of the claim's index."""
+    """Return the READY jobs, whether they are due yet or not."""
     return Job.objects.using(using).filter(state=READY)
 
 

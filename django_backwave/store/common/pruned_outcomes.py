@@ -8,7 +8,7 @@ from django_backwave.models import Operation
 
 
 def find_succeeded(job_ids: Collection[UUID], *, deliveries: bool = True, using: str) -> set[UUID]:
-    """Return the pruned jobs among these ids that are known to have succeeded. Records last about a day."""
+    """Return the ids of those jobs that succeeded and were then pruned. The records last about a day."""
     digests = [SUCCEEDED_AND_PRUNED, DELIVERED] if deliveries else [SUCCEEDED_AND_PRUNED]
     rows = Operation.objects.using(using).filter(pk__in=job_ids, digest__in=digests)
     return set(rows.values_list("pk", flat=True))

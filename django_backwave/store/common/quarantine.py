@@ -42,7 +42,7 @@ def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, R
     """
 
     @wraps(read)
-    def reading(*args: P.args, **options: P.kwargs) -> Read:
+    def wrapper(*args: P.args, **options: P.kwargs) -> Read:
         while True:
             try:
                 return read(*args, **options)
@@ -51,7 +51,7 @@ def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, R
                 if not is_unreadable_error(error) or not quarantine_unreadable_jobs(**where):
                     raise
 
-    return reading
+    return wrapper
 
 
 class UnreadableJob(NamedTuple):
@@ -131,7 +131,8 @@ def _quarantine_row(row: UnreadableJob, eligible: Q, at: datetime, using: str) -
 def _replacement_value(field: Any, row: UnreadableJob, at: datetime, using: str) -> Any:
     """Return the value that replaces an unreadable one."""
     if field.name == "attempt" and Job._meta.pk not in row.texts:
-        # The fence relies on the attempt number never falling below one in the job's history.
+        # Use the highest attempt number in the job's history. A lower one would be given out a second time,
+        # and the fence could then accept a write from the earlier attempt with that number.
         return Attempt.objects.using(using).filter(job_id=row.id).aggregate(last=Max("number"))["last"] or 0
     if field.null or field.has_default():
         return field.get_default()

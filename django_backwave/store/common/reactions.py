@@ -30,8 +30,9 @@ def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | 
     if not job_ids:
         return
     dead = Job.objects.using(using).filter(pk__in=job_ids).exclude(reaction=IS_REACTION)
-    # Read an unreadable value as NULL, so that it blocks neither the job's outcome nor the other reaction.
-    own, headers = (
+    # Read a corrupt ``reaction`` or ``headers`` column as NULL. An error here would roll back the job's
+    # outcome, and also prevent the project-wide reaction.
+    own_reaction, headers = (
         Case(When(Unreadable(name), then=None), default=Job.as_stored(name), output_field=TextField())
         if corruptible_fields([Job._meta.get_field(name)], using)
         else Job.as_stored(name)
@@ -39,7 +40,7 @@ def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | 
     )
     new = [
         job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=job_headers)
-        for pk, text, job_headers in dead.values_list("pk", own, headers)
+        for pk, text, job_headers in dead.values_list("pk", own_reaction, headers)
         for job in _build_reactions(pk, text)
     ]
     if new:
@@ -50,15 +51,18 @@ def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | 
         notify.wake_workers({job.queue for job in new}, using=using)
 
 
-def _build_reactions(job_id: UUID, own: str | None) -> list[NewJob]:
-    """Return the project-wide reaction and the job's own. If both have the same job name, the job's wins."""
+def _build_reactions(job_id: UUID, own_reaction: str | None) -> list[NewJob]:
+    """Return the jobs to enqueue for a dead letter: the ``ON_DEAD_LETTER`` job and the job's own reaction.
+
+    If both have the same job name, only the job's own reaction is returned.
+    """
     found = {}
-    for source in (project_wide_reaction, lambda: own):
+    for source in (project_wide_reaction, lambda: own_reaction):
         try:
             if text := source():
                 job = from_json(new_id(), decode_json(text))
                 found[job.name] = job
-        except Exception:  # otherwise every sweep would fail on this job
+        except Exception:  # only log it, or every later try to end this job would fail in the same way
             logger.exception("action=reaction_failed job=%s: its reaction can't be read", job_id)
     return list(found.values())
 

@@ -30,7 +30,7 @@ class Settlement(NamedTuple):
 
     ``recorded``: whether the attempt gets a row in the job's history. ``progress`` is JSON text.
     ``unstarted``: whether the attempt ended without a failure before its handler started. Such an attempt
-    gets no start number.
+    doesn't count in the attempt numbers that handlers see.
     """
 
     key: AttemptKey
@@ -63,7 +63,7 @@ def build_settlement(report: Report, *, unroutable_grace: float) -> Settlement:
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
     if job.unroutable_for is not None and report.withdrawn:
-        # The job was released before the worker looked for its handler, so it stays unroutable.
+        # The worker gave the job back before looking for its handler, so keep the job marked as unroutable.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     unstarted = report.started_after is None and isinstance(outcome, Released | Unroutable | Cancelled)
@@ -76,7 +76,7 @@ class CompletionResult(Enum):
 
     STALE = auto()  # the fence refused
     DONE = auto()
-    HAS_CHILDREN = auto()  # done, and it has children to unblock
+    HAS_CHILDREN = auto()  # the success was written, and the caller must unblock the job's children
 
 
 class _AttemptRow(NamedTuple):
@@ -116,12 +116,12 @@ def job_update_values(group: list[Settlement], at: datetime, using: str) -> dict
     """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
     decision = group[0].decision
     now = Value(at, output_field=InstantField())
-    # A job in a lane may have waited for its limit, and that wait doesn't count as lateness.
+    # ``first_due_at`` is the time from which a job counts as late. For a job under a limit, use the current
+    # time in place of ``due_at``, because waiting for the limit doesn't count as being late.
     first_due = Coalesce("first_due_at", Case(When(lane=None, then="due_at"), default=now))
     values = {
-        "first_due_at": first_due
-        if decision.keeps_first_due_time
-        else None,  # before due_at: MySQL assigns in order
+        # This must come before ``due_at``, whose old value it reads: MySQL assigns from left to right.
+        "first_due_at": first_due if decision.keeps_first_due_time else None,
         **end_columns.columns_for_decision(decision, at, using),
         "output": _encoded_output(group[0]),
         "unroutable_since": Coalesce("unroutable_since", now) if decision.unroutable else None,
@@ -147,7 +147,10 @@ def _encoded_output(settlement: Settlement) -> EncodedJSON | None:
 def write_history(
     matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
 ) -> None:
-    """Insert the attempts and tags of settlements that passed the fence. ``stage`` names the failpoints."""
+    """Insert the attempt rows and the tags of the settlements whose job rows were updated.
+
+    ``stage`` is the prefix of the failpoints at which tests can inject a crash: "settle" or "complete".
+    """
     rows = [_AttemptRow.from_settlement(each, worker, at) for each in matched if each.recorded]
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)

@@ -9,7 +9,7 @@ from django.db.models.functions import RowNumber
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
 
-#: Key and value; a label has an empty key.
+#: A tag's key and value. A tag that is only a label, such as "urgent", has an empty key.
 type TagPair = tuple[str, str]
 
 #: Rows per INSERT.
@@ -40,17 +40,17 @@ def find_jobs_by_tag(key: str, value: str, *, limit: int, using: str) -> list[UU
 
 
 def find_jobs_by_tag_values(key: str, values: Collection[str], *, each: int, using: str) -> list[UUID]:
-    """Return the ids of the newest jobs tagged with ``key`` and one of ``values``, ``each`` per value."""
+    """For each of ``values``, return the ids of the newest ``each`` jobs whose tag ``key`` has that value."""
     place = Window(RowNumber(), partition_by="value", order_by="-job_id")
     tags = Tag.objects.using(using).filter(key=key, value__in=values).annotate(place=place)
     return list(tags.filter(place__lte=each).values_list("job_id", flat=True))
 
 
 def any_tag_subquery() -> Subquery:
-    """Return a subquery for the id of any one tag of a job. NULL lets callers skip reading its tags."""
+    """Return a subquery that is NULL for a job without tags, so that callers can skip the query for tags."""
     return Subquery(Tag.objects.filter(job_id=OuterRef("pk")).values("pk")[:1])
 
 
 def tagged_ids_subquery(key: str, value: str) -> Subquery:
-    """Return the ids of all jobs with a tag, for a query of jobs."""
+    """Return a subquery for the ids of all jobs with this tag, for use in ``pk__in``."""
     return Subquery(Tag.objects.filter(key=key, value=value).values("job_id"))

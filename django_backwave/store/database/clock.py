@@ -69,7 +69,10 @@ class ZeroOffset(timedelta):
 
 
 def now_for_insert(using: str, now: datetime | None = None) -> TimeOrOffset:
-    """Return "now" for a compiled INSERT. Saves a query if the INSERT can return the database's time."""
+    """Return the current time for an INSERT, as a datetime or as a marker for the statement's own time.
+
+    The marker (``ZeroOffset``) saves a query. It is used if the INSERT can return the database's time.
+    """
     connection = connections[using]
     is_real = now is None and _virtual_now is None and connection.vendor != "sqlite"
     return (
@@ -129,7 +132,7 @@ def read(using: str, now: datetime | None = None) -> datetime:
 
 
 def time_column_sql(using: str) -> str | None:
-    """Return the SELECT expression for the database's time, or None if ``read`` needs no query."""
+    """Return SQL that selects the database's current time, or None for SQLite and for a virtual clock."""
     vendor = connections[using].vendor
     if vendor == "sqlite" or _virtual_now is not None:
         return None
@@ -137,7 +140,7 @@ def time_column_sql(using: str) -> str | None:
 
 
 def parse_time_column(value: Any) -> datetime:
-    """Convert a value selected with ``time_column_sql`` to an aware datetime."""
+    """Convert the value that ``select_now_sql()`` has selected to an aware datetime."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
     return EPOCH + timedelta(microseconds=round(value * 1_000_000))
@@ -147,7 +150,8 @@ def parse_time_column(value: Any) -> datetime:
 def use_virtual_clock(source: Callable[[str], datetime] | None) -> Iterator[None]:
     """Replace the databases' clocks in this process with a function, or restore them with None.
 
-    PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's store functions.
+    PostgreSQL's raw SQL statements don't use the function, so a test must still pass ``now`` to a worker's
+    store functions.
     """
     global _virtual_now
     before, _virtual_now = _virtual_now, source
@@ -171,7 +175,7 @@ def host_clock_skew(using: str) -> float:
 
 
 #: PostgreSQL's SQL for a job's lease duration, clamped so that a manually edited row can't stop a worker.
-#: PostgreSQL treats NaN as the largest number.
+#: The clamp also covers NaN, which PostgreSQL treats as the largest number.
 LEASE_SECONDS_SQL = f"LEAST(GREATEST(COALESCE(j.lease_seconds, %(lease)s), 0), {MAX_SECONDS:f})"
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -1,6 +1,7 @@
 """Detects read-only servers, and MySQL or MariaDB clusters in which several nodes accept writes.
 
-The store relies on row locks, which don't reach across nodes. The ``SHOW`` statements need no privilege.
+Such clusters matter because the store relies on row locks, which don't reach across nodes. The detection uses
+only ``SHOW`` statements, which need no privilege.
 """
 
 from contextlib import closing
@@ -10,10 +11,10 @@ from typing import NamedTuple
 
 from django.db import connections
 
-#: The minimum time between the two readings of Galera's commit counters.
+#: To detect writes on other Galera nodes, the commit counters are read twice, at least this far apart.
 MIN_SAMPLE_SECONDS = 3.0
 
-#: Parts of the warnings about several writing nodes: the risk, and the remedies.
+#: Sentences for the warnings about a cluster in which several nodes accept writes: the risk, and two fixes.
 MULTI_WRITER_RISK = (
     "jobs that come after others may start minutes late, and an enqueue may abort its caller's transaction"
 )
@@ -65,7 +66,7 @@ def detect_cluster(using: str) -> Cluster | None:
 
 @cache
 def is_cluster_node(using: str) -> bool:
-    """Whether the server is a Galera or Group Replication node. Across nodes, only written rows conflict."""
+    """Whether the server is a Galera or Group Replication node, whose row locks other nodes don't see."""
     connection = connections[using]
     # Bypass Django's query log, or a user's assertNumQueries would depend on which test runs first.
     with connection.wrap_database_errors, closing(connection.create_cursor()) as cursor:
@@ -74,7 +75,9 @@ def is_cluster_node(using: str) -> bool:
 
 
 def read_remote_commits(using: str) -> RemoteCommitBounds | None:
-    """Read a Galera node's counters. Returns None if it has none, or if the epoch changed during the read.
+    """Return a lower and an upper bound for the number of commits that other Galera nodes have made.
+
+    Returns None if the server has no such counters, or if they became incomparable during the read.
 
     The other nodes' commits are this node's total commits minus the commits that it has sent. But a node
     sends each commit before applying it, and one statement reads the counters in no fixed order. So the
@@ -108,8 +111,8 @@ def _epoch(status: dict[str, str]) -> tuple[str, str, int]:
     return node, members, int(uptime) - int(since_flush)
 
 
-def _run_show(what: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
+def _run_show(section: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
     with connections[using].cursor() as cursor:
         listed = ", ".join(["%s"] * len(names))
-        cursor.execute(f"SHOW {scope} {what} WHERE Variable_name IN ({listed})", names)
+        cursor.execute(f"SHOW {scope} {section} WHERE Variable_name IN ({listed})", names)
         return {name.lower(): value for name, value in cursor.fetchall()}

@@ -22,7 +22,7 @@ class ValueByKey(Expression):
         self._values = values
 
     def as_sql(self, compiler: Any, connection: Any) -> tuple[str, tuple[Any, ...]]:
-        """Return one simple CASE over the key."""
+        """Return ``CASE id WHEN ... THEN ... ELSE column END``, with one WHEN per job."""
         table, field = compiler.query.get_meta(), self.output_field
         quote = connection.ops.quote_name
         params: list[Any] = []

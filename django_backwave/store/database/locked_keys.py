@@ -1,7 +1,7 @@
-"""Tracks which keys the application's open transaction has locked, so that we never lock others in it.
+"""Tracks which job keys the application's open transaction has locked, so that the store locks no more.
 
-Enqueues avoid deadlocks by locking keys in a fixed order. An extra key, which the application did not
-enqueue, would break that order.
+Enqueues avoid deadlocks by locking keys in a fixed order. If the store locked an extra key in that
+transaction, such as the key of a parent job, it would break that order.
 """
 
 from collections.abc import Collection, Iterable
@@ -14,11 +14,12 @@ from django.db import connections
 from django_backwave.store.database.open_transactions import is_testcase_block
 from django_backwave.store.database.transactions import atomic_write
 
-#: If the limit is exceeded, the tracked keys are forgotten. That only makes their children wait for a sweep.
+#: The maximum number of locked keys remembered per transaction. Beyond it, all are forgotten. That is safe:
+#: at worst, a child of a job with a forgotten key is freed a little later, by a sweep.
 MAX_TRACKED_KEYS = 100_000
 
-#: Each connection's list of commit hooks, and its locked keys. Django replaces that list whenever locks are
-#: released, so a different list means that the keys are out of date.
+#: For each connection: its ``run_on_commit`` list, and the keys that its transaction has locked. Django
+#: replaces that list at every commit or rollback, so a different list shows that the locks are gone.
 _keys_by_connection: WeakKeyDictionary[Any, tuple[object, set[UUID]]] = WeakKeyDictionary()
 
 
@@ -32,7 +33,11 @@ def record_locked(key_ids: Iterable[UUID], *, using: str) -> None:
 
 
 def filter_lockable(key_ids: Collection[UUID], *, using: str) -> Collection[UUID]:
-    """Return the keys that may be locked: all in our own transaction, only held ones in the application's."""
+    """Return those of the keys that can be locked without risking a deadlock.
+
+    In the application's transaction, these are only the keys that it has already locked. In a transaction of
+    the store itself, all keys are returned.
+    """
     connection = connections[using]
     return (
         _keys_held_by(connection).intersection(key_ids)
@@ -49,7 +54,7 @@ def _keys_held_by(connection: Any) -> set[UUID]:
 
 
 def _in_application_transaction(connection: Any) -> bool:
-    """Whether application code continues in the open transaction, on a database with row locks."""
+    """Whether application code, not the store, controls the open transaction. False without row locks."""
     blocks = (each for each in connection.atomic_blocks if not is_testcase_block(each))
     # A durable ``atomic_write`` block belongs to an atomic job, so a handler runs inside it.
     in_app_block = any(each.durable or not isinstance(each, atomic_write) for each in blocks)

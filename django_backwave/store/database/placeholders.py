@@ -1,4 +1,8 @@
-"""Splits the arguments of a compiled statement into their shape and their values, and joins them again."""
+"""Separates the arguments of a cached SQL statement into their shape and their values.
+
+The shape is the arguments' types and structure, and serves as the cache key. The values are bound to the
+statement's placeholders on each call.
+"""
 
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
@@ -21,13 +25,13 @@ _PASSTHROUGH_TYPES = frozenset({str, int, float, bool})
 
 
 class _Microseconds(models.BigIntegerField):
-    """Sends a timedelta as microseconds. In a PostgreSQL interval, a day might have only 23 hours."""
+    """Sends a timedelta as microseconds. A PostgreSQL interval of days would shift with daylight saving."""
 
     def get_prep_value(self, value: Any) -> Any:
         return value // timedelta(microseconds=1)
 
 
-#: The field that converts each type of value, the narrower type first.
+#: The model field that converts each Python type for the driver. ``bool`` precedes its base class ``int``.
 _FIELDS: dict[type, Any] = {
     bool: models.BooleanField(),
     int: models.BigIntegerField(),
@@ -51,37 +55,37 @@ class _Placeholder(models.Expression):
 
 
 @cache
-def _scalar_type(given: type) -> type | None:
+def _scalar_type(value_type: type) -> type | None:
     """Return the supported base type as which a value is sent, or None if ``given`` is no scalar type."""
-    return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
+    return next((kind for kind in (*_FIELDS, NoneType) if issubclass(value_type, kind)), None)
 
 
-def extract_shape(given: Any, values: list[Any]) -> Hashable:
-    """Append an argument's values to ``values``, and return its shape: everything that the SQL depends on."""
-    kind: type = type(given)
+def extract_shape(argument: Any, values: list[Any]) -> Hashable:
+    """Append an argument's values to ``values``, and return its types and structure as a cache key."""
+    kind: type = type(argument)
     if _scalar_type(kind):
-        values.append(given)
+        values.append(argument)
         return kind
-    if isinstance(given, dict):
-        shapes: tuple[Any, ...] = tuple(map(type, given.values()))
+    if isinstance(argument, dict):
+        shapes: tuple[Any, ...] = tuple(map(type, argument.values()))
         if all(map(_scalar_type, shapes)):  # fast path for a flat row, which saves thirty calls per enqueue
-            values += given.values()
+            values += argument.values()
         else:
-            shapes = tuple([extract_shape(each, values) for each in given.values()])
-        return "dict", tuple(given), shapes
-    if isinstance(given, models.Expression):
-        return extract_shape(given.value, values) if isinstance(given, models.Value) else given
-    if not isinstance(given, Collection) or isinstance(given, bytes):
-        raise TypeError(f"a compiled statement takes no value of the type {type(given).__name__}")
-    first = next(iter(given), None)
-    if not given or isinstance(first, dict):
-        return "list", tuple([extract_shape(each, values) for each in given])
-    values.append(given)
+            shapes = tuple([extract_shape(each, values) for each in argument.values()])
+        return "dict", tuple(argument), shapes
+    if isinstance(argument, models.Expression):
+        return extract_shape(argument.value, values) if isinstance(argument, models.Value) else argument
+    if not isinstance(argument, Collection) or isinstance(argument, bytes):
+        raise TypeError(f"a compiled statement takes no value of the type {type(argument).__name__}")
+    first = next(iter(argument), None)
+    if not argument or isinstance(first, dict):
+        return "list", tuple([extract_shape(each, values) for each in argument])
+    values.append(argument)
     return "many", extract_shape(first, [])
 
 
 def build_arguments(shapes: Iterable[Hashable]) -> list[Any]:
-    """Return arguments of these shapes, with placeholders for their values."""
+    """Return stand-in arguments with the given types and structure, and a placeholder for each value."""
     numbers = count()
     return [_build_argument(each, numbers) for each in shapes]
 
@@ -118,7 +122,7 @@ def _scalar_placeholder(number: int, kind: type) -> models.Expression | None:
 
 
 def _build_argument(shape: Any, numbers: Iterator[int]) -> Any:
-    """Return an argument of this shape, with placeholders for its values."""
+    """Return one stand-in argument with the given type and structure, and a placeholder for each value."""
     match shape:
         case type():
             return _scalar_placeholder(next(numbers), shape)

@@ -35,7 +35,8 @@ def _retry_while_locked(
     """Retry a statement until it gets its locks. That is safe: SQLite locks before it changes any row."""
     connection = context["connection"]
     if sql in ("BEGIN", "BEGIN DEFERRED"):
-        # Two transactions that have both read a table would each wait for the other before they write to it.
+        # Take the write lock at BEGIN. Otherwise two transactions could both read a table, and then each
+        # wait for the other's read lock in order to write.
         sql = "BEGIN IMMEDIATE"
     params = list(params) if many else params
     # Without a transaction, a second try of executemany() would repeat the rows that the first has written.

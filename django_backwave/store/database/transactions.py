@@ -29,7 +29,8 @@ from django_backwave.store.database.open_transactions import (
 if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
 
-#: Builds the prepared enqueues, which are needed only after an error.
+#: A function that builds the ``PreparedEnqueue`` objects of an enqueue. They are built lazily, because only
+#: an ``EnqueueOutcomeUnknown`` error needs them.
 type PreparedFactory = Callable[[], list[PreparedEnqueue]]
 
 
@@ -79,7 +80,8 @@ def set_disposition(error: BaseException, disposition: Disposition) -> None:
 def set_statement_disposition(error: BaseException, using: str) -> None:
     """Mark the error of a single-statement enqueue as UNKNOWN if the statement may have committed."""
     connection = connections[using]
-    # Without a connection nothing was sent; inside a transaction nothing was committed.
+    # The outcome is only in doubt in autocommit mode. Without a connection nothing was sent, and inside a
+    # transaction nothing has been committed yet.
     if connection.connection is not None and not needs_commit(connection) and may_have_been_applied(error):
         set_disposition(error, Disposition.UNKNOWN)
 
@@ -121,7 +123,11 @@ def take_sqlite_write_lock(using: str) -> None:
 
 
 def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
-    """Whether BEGIN has taken the lock, or the transaction is a TestCase's, which may count its queries."""
+    """Whether taking SQLite's write lock can be skipped.
+
+    It can if BEGIN has already taken the lock, or inside a TestCase, where an extra query would upset
+    ``assertNumQueries``.
+    """
     if not connection.in_atomic_block or not connection.commit_on_exit:  # Django has sent no BEGIN
         return False
     mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
@@ -131,7 +137,8 @@ def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
 class atomic_write(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
     """Django's ``atomic`` for a block that writes. On SQLite it takes the write lock first.
 
-    An error from the transaction's COMMIT or ROLLBACK gets a ``disposition`` attribute.
+    An error from the transaction's COMMIT or ROLLBACK gets a ``disposition`` attribute, which says whether
+    the writes may have been committed anyway.
     """
 
     def __init__(self, using: str | None, savepoint: bool = True, durable: bool = False) -> None:
@@ -159,7 +166,9 @@ class atomic_write(transaction.Atomic):  # noqa: N801 - lower case, because it i
 
 
 @contextmanager
-def _track_commit(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -> Iterator[list[bool]]:
+def _track_commit(
+    connection: BaseDatabaseWrapper, error_type: type[BaseException] | None
+) -> Iterator[list[bool]]:
     """Wrap the exit of an atomic block. Yields a list that becomes non-empty once COMMIT has succeeded.
 
     If the block is the outermost one, an error gets its ``disposition`` here. The disposition is UNKNOWN if
@@ -167,10 +176,10 @@ def _track_commit(connection: BaseDatabaseWrapper, kind: type[BaseException] | N
     """
     committed: list[bool] = []
     is_outermost = connection.in_atomic_block and not connection.savepoint_ids
-    commits = is_outermost and kind is None and _can_commit(connection)
+    commits = is_outermost and error_type is None and _can_commit(connection)
     if commits:
-        # An earlier callback that failed may have left this flag set. Django would then run the callbacks
-        # after a failed COMMIT, too.
+        # Reset Django's flag, which an ``on_commit`` callback that raised earlier may have left set. With the
+        # flag set, Django would run the callbacks even after a failed COMMIT.
         connection.run_commit_hooks_on_set_autocommit_on = False
         on_commit_first(connection, partial(committed.append, True))
     try:
@@ -196,7 +205,7 @@ def _can_commit(connection: BaseDatabaseWrapper) -> bool:
 
 
 def isolate_callbacks(using: str, failed: Callable[[BaseException], None]) -> None:
-    """Let each callback of the open transaction run even if an earlier one raises, and report errors."""
+    """Let each ``on_commit`` callback run even if an earlier one raises. Errors are passed to ``failed``."""
 
     def run(callback: Callable[[], object]) -> None:
         try:
@@ -240,17 +249,18 @@ class _EnqueueTracker:
         return done
 
 
-#: Each connection's stack of open blocks, with None for a nested block. A connection belongs to one thread.
+#: For each connection, one entry per open ``atomic_tracking_enqueues`` block: the outermost block's tracker,
+#: or None for a nested block. No lock is needed, because a connection belongs to one thread.
 _trackers: WeakKeyDictionary[BaseDatabaseWrapper, list[_EnqueueTracker | None]] = WeakKeyDictionary()
 
 
 def track_enqueue(connection: BaseDatabaseWrapper, enqueued: PreparedFactory) -> TrackedEnqueue:
     """Record an enqueue in an open transaction, so that its outermost block can report the outcome."""
-    made = TrackedEnqueue(enqueued)
+    tracked = TrackedEnqueue(enqueued)
     block = next((block for block in reversed(_trackers.get(connection, ())) if block), None)
     if block is not None:
-        block.enqueues.append(made)
-    return made
+        block.enqueues.append(tracked)
+    return tracked
 
 
 class atomic_tracking_enqueues(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
@@ -285,7 +295,8 @@ class atomic_tracking_enqueues(transaction.Atomic):  # noqa: N801 - lower case, 
         except BaseException as failure:
             if committed:
                 _mark_committed(block.enqueues)
-                vars(failure).pop("disposition", None)  # the error is from after the commit
+                # COMMIT succeeded and a later step raised, so the error must not say that it is in doubt.
+                vars(failure).pop("disposition", None)
             elif commits and block.enqueues and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
                 prepared = [replace(one, of_block=True) for each in block.enqueues for one in each.enqueued()]
                 raise outcome_unknown_error(prepared, connection.alias) from failure
@@ -294,8 +305,8 @@ class atomic_tracking_enqueues(transaction.Atomic):  # noqa: N801 - lower case, 
             _mark_committed(block.enqueues)
 
 
-def _mark_committed(notes: list[TrackedEnqueue]) -> None:
-    for each in notes:
+def _mark_committed(enqueues: list[TrackedEnqueue]) -> None:
+    for each in enqueues:
         each.committed = True
 
 

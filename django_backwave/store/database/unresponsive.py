@@ -1,7 +1,8 @@
 """Keeps an unresponsive shard from blocking a page, a command, or another shard's worker.
 
 The server enforces statement timeouts, so they don't help if the server is frozen or unreachable. Instead, a
-probe checks that the shard responds. Apart from the probe, only the project's own ``OPTIONS`` limit a wait.
+probe, which is a ``SELECT 1`` in a background thread, checks that the shard responds. Apart from the probe,
+only the timeouts in the project's own ``OPTIONS`` limit a wait.
 """
 
 import contextlib
@@ -21,10 +22,10 @@ from django_backwave import conf, system
 #: How long a shard may take to accept a new connection and to answer a query on it.
 PROBE_TIMEOUT_SECONDS = 5.0
 
-#: How long a successful probe stays valid.
+#: After a shard has answered a test query, it is assumed to be responsive for this long.
 PROBE_CACHE_SECONDS = 2.0
 
-#: The shorter timeout for a shard that failed its last probe.
+#: The shorter timeout that replaces ``PROBE_TIMEOUT_SECONDS`` for a shard that didn't answer last time.
 REPROBE_TIMEOUT_SECONDS = 0.5
 
 
@@ -53,7 +54,7 @@ class _Probe:
                 self._deadline = _now() + (
                     REPROBE_TIMEOUT_SECONDS if self._is_unresponsive else PROBE_TIMEOUT_SECONDS
                 )
-                # A worker's context has its connect timeout.
+                # Copy the context variables to the thread, because a worker keeps its connect timeout in one.
                 ask = partial(copy_context().run, self._send_query)
                 self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
@@ -72,7 +73,8 @@ class _Probe:
                 cursor.execute("SELECT 1")
             self._answered_at = _now()
         except Exception:
-            # A slower error is the driver's own timeout, not a response.
+            # A quick error, such as a refused login, shows that the server responds. A slow error is the
+            # driver's own timeout, and doesn't count as a response.
             if _now() - began < REPROBE_TIMEOUT_SECONDS:
                 self._answered_at = _now()
         finally:
@@ -80,7 +82,7 @@ class _Probe:
                 connection.close()
 
 
-#: The probes by process id and alias. A forked child needs its own, because it inherits no threads.
+#: The shard probes, by process id and alias. A forked child needs new probes, as it inherits no threads.
 _probes: dict[tuple[int, str], _Probe] = {}
 
 
@@ -91,13 +93,13 @@ def fail_if_unresponsive(using: str) -> Iterator[None]:
     if using not in conf.shards() or connection.vendor == "sqlite":
         yield
         return
-    probe, over = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
+    probe, block_ended = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
     if not probe.is_responsive():
         raise OperationalError(f"The shard {using!r} has not answered for {PROBE_TIMEOUT_SECONDS:g} seconds.")
 
     def watch() -> None:
-        while not over.wait(PROBE_CACHE_SECONDS):
-            if not probe.is_responsive() and not over.is_set() and interrupt_connection(connection):
+        while not block_ended.wait(PROBE_CACHE_SECONDS):
+            if not probe.is_responsive() and not block_ended.is_set() and interrupt_connection(connection):
                 return
 
     threading.Thread(target=watch, name="backwave-silence", daemon=True).start()
@@ -108,7 +110,7 @@ def fail_if_unresponsive(using: str) -> Iterator[None]:
             connection.close_if_unusable_or_obsolete()  # otherwise a command would keep the dead connection
         raise
     finally:
-        over.set()
+        block_ended.set()
 
 
 def interrupt_connection(connection: Any) -> bool:

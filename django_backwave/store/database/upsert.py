@@ -14,7 +14,7 @@ BATCH_SIZE = 400
 
 
 def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[str], *, using: str) -> None:
-    """Insert rows in the order given, or lock the existing ones and write these columns.
+    """Insert rows in the given order. If a row's id exists, lock that row and update its ``columns``.
 
     For rows that the caller has locked, this is several times quicker than ``bulk_update``.
     """
@@ -29,9 +29,10 @@ def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[
 
 
 def insert_new(rows: Sequence[Model], using: str) -> set[UUID]:
-    """Insert the missing rows in the given order, and return their ids. Waits for uncommitted duplicates.
+    """Insert the rows that don't exist yet, in the given order, and return the ids of the inserted rows.
 
-    ``bulk_create(ignore_conflicts=True)`` does not say which rows it has written.
+    If another transaction has inserted the same id and not committed yet, this waits for that transaction.
+    ``bulk_create(ignore_conflicts=True)`` can't be used, because it doesn't say which rows it has written.
     """
     if len(rows) > 1 and connections[using].features.can_return_rows_from_bulk_insert:
         return {UUID(str(id)) for (id,) in _insert_ignoring_conflicts(rows, using)}

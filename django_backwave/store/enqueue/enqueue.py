@@ -64,7 +64,8 @@ def _run_single_insert[Result](
 ) -> Result:
     refuse_foreign_transaction(using)
     at = _get_enqueue_time([job], using, now)
-    # Except on PostgreSQL, tags need a second statement. A transaction keeps claims from seeing a job first.
+    # Except on PostgreSQL, the tags are inserted by a second statement. Wrap both statements in a
+    # transaction, so that no worker can claim the job before its tags exist.
     with atomic_write(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
         try:
             return writer(job, at, wakes=now is None, using=using)
@@ -85,7 +86,8 @@ def insert_in_sequences(jobs: Sequence[NewJob], *, using: str, now: datetime | N
     """Insert jobs at the ends of their sequences, all or none. The caller's transaction stays usable."""
     refuse_foreign_transaction(using)
     with write_transaction(using):
-        # A requeue restores the order by ``enqueued_at``, so the clock is read after any wait for the lock.
+        # Lock the sequences before reading the clock, so that ``enqueued_at`` follows the jobs' order in
+        # their sequences. A requeue of several jobs restores that order by sorting on ``enqueued_at``.
         if _needs_clock_first(jobs):
             sequences.lock((job.sequence for job in jobs), using=using)
         return write_jobs(jobs, _get_enqueue_time(jobs, using, now), wakes=True, using=using)
@@ -98,8 +100,8 @@ def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None 
     """
     refuse_foreign_transaction(using)
     at = _get_enqueue_time(jobs, using, now)
-    # Moved means that a parent was claimed while we locked it. That is rare, so first try without the inner
-    # savepoint that recovers from it.
+    # ``Moved`` is raised if a worker claims a parent while we are locking it. Recovering from that needs an
+    # extra savepoint. The race is rare, so try without the savepoint first, and with it only after ``Moved``.
     with suppress(Moved), write_transaction(using):
         return write_jobs(jobs, at, wakes=True, savepoint=False, using=using)
     with write_transaction(using):
@@ -119,7 +121,7 @@ def _get_enqueue_time(jobs: Sequence[NewJob], using: str, now: datetime | None) 
 
 
 def _needs_clock_first(jobs: Sequence[NewJob]) -> bool:
-    """Whether the time of an enqueue must be known before its INSERT."""
+    """Whether the clock must be read before the INSERT: for several jobs, or to check a relative expiry."""
     return len(jobs) != 1 or bool(jobs[0].run_after and isinstance(jobs[0].expires, float | int))
 
 
@@ -149,7 +151,8 @@ def write_jobs(
 
 def _write_one_returning_time(job: NewJob, at: clock.TimeOrOffset, *, wakes: bool, using: str) -> datetime:
     """Insert a job, and return its enqueue time."""
-    # Omit RETURNING if the time is known: an error while fetching it would make a committed job look failed.
+    # If the time is already known, don't ask the INSERT to return it. An error while fetching the result
+    # would make the enqueue look failed although the job is committed.
     returned = _execute_insert(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
     return at if isinstance(at, datetime) else to_utc(returned[0][0])
 
@@ -188,11 +191,11 @@ def _split_into_batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
     """Yield the jobs in batches that each fit into one INSERT."""
     first = size = 0
     for number, job in enumerate(jobs):
-        text = len(job.payload) + len(job.headers or "")
-        size += text
+        job_size = len(job.payload) + len(job.headers or "")
+        size += job_size
         if first < number and (size > MAX_BATCH_CHARS or number - first == BATCH_SIZE):
             yield jobs[first:number]
-            first, size = number, text
+            first, size = number, job_size
     if jobs:
         yield jobs[first:]
 
@@ -207,7 +210,7 @@ def _is_due(job: NewJob) -> bool:
 
 
 def work_columns(job: NewJob, at: datetime) -> dict[str, Any]:
-    """Return a job's column values without its identity columns: what it does, when and how."""
+    """Return the column values that say what a job does, when and how. Omits ``IDENTITY_COLUMNS``."""
     return {
         name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY_COLUMNS
     }

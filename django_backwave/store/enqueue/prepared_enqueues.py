@@ -51,9 +51,10 @@ from django_backwave.store.enqueue.unique.result import EnqueueResult
 class EnqueueCommand(NamedTuple):
     """A prepared enqueue. The job's id is also the operation's id.
 
-    ``digest`` identifies the work, and is the same for every repeat. ``plain`` means that an ordinary enqueue
-    may have written the job under the same id, without an operation. After ``deadline`` the command is no
-    longer executed. After ``known_until`` its records may have been pruned.
+    ``digest`` is a hash of the job's arguments and options, so it is the same for every repeated call.
+    ``plain`` means that an ordinary enqueue may have written the job under the same id, without an
+    ``Operation`` row. After ``deadline`` the job is no longer enqueued. After ``known_until`` the rows that
+    prove the enqueue may have been pruned.
     """
 
     job: NewJob
@@ -64,7 +65,7 @@ class EnqueueCommand(NamedTuple):
 
 
 class CommandResult(NamedTuple):
-    """The result of a command. ``now`` is True if this call executed it, and False for a repeat."""
+    """The result of a prepared enqueue. ``now`` is False if an earlier call had already executed it."""
 
     result: EnqueueResult
     now: bool = False
@@ -107,16 +108,18 @@ def enqueue_by_key(
     using: str,
     now: datetime | None = None,
 ) -> list[EnqueueResult]:
-    """Enqueue jobs with keys as ``keys.enqueue`` does, so that each can be resolved afterwards.
+    """Enqueue jobs with keys, and leave a record from which ``resolve()`` can tell that each was enqueued.
 
-    A new job's id proves that it was enqueued. A replacement creates no new id, so it gets an operation row.
+    For a new job, its own row is that record. Replacing an existing job creates no row with the new id, so an
+    ``Operation`` row is inserted for it.
     """
     if not any(job.intent and job.intent.on_conflict is OnConflict.REPLACE for job in jobs):
         return keys.enqueue(jobs, using=using, now=now)
     with write_transaction(using):
         results = keys.enqueue(jobs, using=using, now=now)
         at = clock.read(using, now)
-        # A duplicate id must raise here, because ``resolve()`` may already have answered "not applied".
+        # Don't ignore a duplicate id. The existing row may be one with which ``resolve()`` has promised that
+        # this enqueue is never applied, so the insert must fail and roll the enqueue back.
         Operation.objects.using(using).bulk_create(
             _build_operation(command_of(job), at, enqueued)
             for job, enqueued in zip(jobs, results, strict=True)
@@ -126,7 +129,7 @@ def enqueue_by_key(
 
 
 def _may_be_pruned(command: EnqueueCommand, using: str) -> bool:
-    """Whether ``backwave_prune`` may have deleted a plain enqueue's job before ``known_until``."""
+    """Whether ``backwave_prune`` may have deleted the job's row, the only record of an ordinary enqueue."""
     if not command.plain:
         return False
     digests = prune_digest(), prune_digest(command.job.queue)
@@ -137,7 +140,7 @@ def _may_be_pruned(command: EnqueueCommand, using: str) -> bool:
 
 
 def _existing_job_or_expired(command: EnqueueCommand, why: str, using: str) -> CommandResult:
-    """Handle a command that is too old to execute: return its existing job, or raise OperationExpired."""
+    """For an enqueue that is too old to execute, return its existing job, or raise OperationExpired."""
     if (job := _find_job(command.job, using)) is not None:
         return CommandResult(_result_from_job(job))
     raise OperationExpired(
@@ -150,10 +153,11 @@ def _existing_job_or_expired(command: EnqueueCommand, why: str, using: str) -> C
 def _enqueue_unless_exists(
     command: EnqueueCommand, at: datetime, using: str, now: datetime | None
 ) -> EnqueueResult:
-    """Enqueue the job under its id, unless an enqueue without an operation has done so."""
+    """Enqueue the job, or return the existing job if an ordinary enqueue has already used its id."""
     job = command.job
     if job.intent is not None and (existing := _find_job(job, using)) is not None:
-        # Otherwise the job could be mistaken for another enqueue's generation.
+        # Look for the id before the key. The key may have passed to a newer job in the meantime, and an
+        # enqueue by key would then return that job instead of this one.
         return _result_from_job(existing)
     try:
         return _enqueue_with_key(job, using, now) if job.intent else _enqueue_without_key(job, at, using, now)
@@ -170,7 +174,7 @@ def _enqueue_without_key(job: NewJob, at: datetime, using: str, now: datetime | 
 
 
 def _enqueue_with_key(job: NewJob, using: str, now: datetime | None) -> EnqueueResult:
-    """Enqueue a job with a key. If the key already leads to this job's id, the job counts as new."""
+    """Enqueue a job with a key. If the key's existing job has the same id, report that job as new."""
     try:
         [enqueued] = keys.enqueue([job], using=using, now=now)
     except result.Refused as refused:
@@ -208,11 +212,11 @@ def _operation_queryset(command: EnqueueCommand, using: str) -> Any:
 def _read_conflicting_operation(command: EnqueueCommand, using: str) -> Operation:
     """Return the existing operation row, after our insert of the same id was skipped.
 
-    Avoid a lock if possible. On MySQL all callers that waited hold a shared lock, and two of them upgrading
-    it would deadlock.
+    The row is first read without a lock. On MySQL every caller whose insert waited for the row holds a shared
+    lock on it, and two callers that both ask for an exclusive lock would deadlock.
     """
     row: Operation | None = _operation_queryset(command, using).first()
-    # At an isolation level stricter than READ COMMITTED, a plain read may miss the other caller's commit.
+    # Fall back to a locking read: above READ COMMITTED, a plain read may miss the other caller's commit.
     return row or lock_rows(_operation_queryset(command, using), using=using).get()
 
 
@@ -226,7 +230,7 @@ def _verify_digest(command: EnqueueCommand, row: Operation) -> Operation:
 
 
 def _recorded_result(command: EnqueueCommand, row: Operation, using: str) -> EnqueueResult:
-    """Return the result that an operation has recorded. Raises OperationExpired for a tombstone."""
+    """Return the result stored in an operation's row. Raises OperationExpired if it says "not applied"."""
     job = command.job
     if row.job_id is None:
         raise OperationExpired(
@@ -295,7 +299,10 @@ def is_applied(id: UUID, *, using: str) -> bool:
 
 
 def _resolve_from_existing_rows(command: EnqueueCommand, using: str) -> Resolution:
-    """Resolve without writing. Records may have been pruned, so finding none means UNKNOWN."""
+    """Find out from existing rows whether the enqueue was applied, without writing anything.
+
+    If there is no row the answer is UNKNOWN, because the rows may have been pruned.
+    """
     row = _operation_queryset(command, using).first()
     if row is not None:
         return _resolution_from_row(_verify_digest(command, row))
@@ -303,7 +310,7 @@ def _resolve_from_existing_rows(command: EnqueueCommand, using: str) -> Resoluti
 
 
 def _resolve_with_tombstone(command: EnqueueCommand, at: datetime, using: str) -> Resolution:
-    """Resolve an enqueue, and block it with a tombstone if it was not applied."""
+    """Return whether an enqueue was applied. If it wasn't, insert rows that make any late attempt fail."""
     if _may_be_pruned(command, using):
         return _resolve_from_existing_rows(command, using)
     if not insert_new([_build_operation(command, at)], using):

@@ -71,7 +71,8 @@ class Candidate(NamedTuple):
             (*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, (), None, left)
         )
         if job.unstarted is not None and counted_attempt != job.attempt:
-            job = job._replace(unstarted=None)  # out of date: a worker of an older release has claimed it
+            # A worker of an older release has claimed the job without updating ``unstarted``, so reset it.
+            job = job._replace(unstarted=None)
         return cls(job, expires_at)
 
     @property
@@ -98,7 +99,10 @@ def _lock_candidates(request: ClaimRequest, at: datetime, using: str) -> list[Ca
 
 
 def _search_ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
-    """Yield where to search: each priority of each queue, or only its window while names are paused."""
+    """Yield the queue, the priority and the extra filter of each query that a claim runs, in order.
+
+    The filter is empty unless job names are paused. Then it bounds how many jobs the query reads.
+    """
     windows = request.windows
     for queue in request.queues:
         for priority in windows.by_priority if windows else ready_priorities(queue, using):
@@ -169,6 +173,6 @@ SELECTED_COLUMNS = [Job.as_stored(name) if name in JSON_COLUMNS else name for na
 
 
 @cache
-def _has_expected_types(*kinds: type) -> bool:
+def _has_expected_types(*types: type) -> bool:
     """Whether a row's values have the types of ``_COLUMNS``. Cached, because almost all rows are alike."""
-    return all(map(issubclass, kinds, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))
+    return all(map(issubclass, types, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))

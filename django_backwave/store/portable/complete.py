@@ -37,8 +37,10 @@ def _lock_fenced_lease(
 ) -> LeaseQuerySet:
     leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
-        # Nothing else could write since this transaction checked the fence, so even an expired lease is safe.
+        # Don't check the lease's expiry. This transaction checked it at its start, and has held SQLite's only
+        # write lock since, so no other worker can have claimed the job.
         return leases.held_by(worker, settlement.key.attempt)
-    # MySQL's clock is fixed at the start of a statement, so wait for the lock in a separate statement.
+    # Wait for the row lock in a separate statement. MySQL's clock is fixed at the start of a statement, so an
+    # UPDATE that waited would compare the lease's expiry with an outdated time.
     list(lock_rows(leases, using=using).values_list("pk"))
     return fence.held_leases([settlement.job_id], settlement.key.attempt, worker, using=using, now=now)

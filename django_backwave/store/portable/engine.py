@@ -1,4 +1,4 @@
-"""Gathers this folder's functions into an ``Engine``."""
+"""Re-exports the portable engine's functions, so that this module implements the ``Engine`` protocol."""
 
 from django_backwave.store.portable.claim import claim
 from django_backwave.store.portable.complete import complete

@@ -22,7 +22,10 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
-    """Insert a latch for each pair of a parent and a child. A child's latch ids follow ``parents``."""
+    """Insert a latch (the row that makes a child wait for a parent) for each pair of parent and child.
+
+    A child's latches get ascending ids in the order of ``parents``.
+    """
     rows = [(child, if_failed, *parent) for child in children for parent in parents]
     names = ("child_id", "if_failed", "parent_id", "ended_as", "fresh")
     insert_columns(Latch, dict(zip(names, zip(*rows, strict=True), strict=True)), using)

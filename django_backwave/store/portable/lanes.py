@@ -1,4 +1,4 @@
-"""Lists lanes, reads their first jobs and their gates, and starts their jobs through the ORM."""
+"""The portable queries for jobs under a limit: they list lanes, read the limits' state, and lease jobs."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -28,10 +28,10 @@ from django_backwave.store.database.locking import UNUSED_ID, skip_locked, write
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.portable.claim import SELECTED_COLUMNS, Candidate, lease_jobs
 
-#: How many lanes one statement reads the first jobs of.
+#: The maximum number of lanes whose first jobs are read in one query.
 LANES_PER_QUERY = 200
 
-#: How many locked jobs of a lane a start may skip.
+#: How many further jobs of a lane are tried if its first jobs are locked by other transactions.
 MAX_LOCKED_SKIPS = 50
 
 
@@ -61,7 +61,7 @@ def _read_first_jobs(
 ) -> Iterator[tuple[Any, ...]]:
     """Yield columns of each lane's first jobs. This is raw SQL, as the ORM can't UNION slices on SQLite."""
     connection = connections[using]
-    instant = InstantField().get_db_prep_value(at, connection)
+    timestamp = InstantField().get_db_prep_value(at, connection)
     first = f"""SELECT * FROM (
         SELECT {columns} FROM {connection.ops.quote_name(Job._meta.db_table)}
          WHERE state = {WAITING} AND queue = %s AND lane = %s AND due_at <= %s AND attempt < {LAST_ATTEMPT}
@@ -69,7 +69,7 @@ def _read_first_jobs(
          ORDER BY priority DESC, due_at, id LIMIT {{:d}}) head"""
     with connection.cursor() as cursor:
         for batch in batched(counts, LANES_PER_QUERY):
-            values = [value for lane in batch for value in (queue, lane, instant, instant)]
+            values = [value for lane in batch for value in (queue, lane, timestamp, timestamp)]
             cursor.execute(" UNION ALL ".join(first.format(counts[lane]) for lane in batch), values)
             yield from cursor.fetchall()
 
@@ -114,12 +114,15 @@ def start(
     using: str,
     now: datetime | None,
 ) -> StartedGrants:
-    """Start a job for each grant that is still valid. Ignores ``start_after``, a hint for PostgreSQL."""
+    """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds.
+
+    ``start_after`` is ignored, because only PostgreSQL needs that hint.
+    """
     with write_transaction(using):
-        won = _lock_valid_grants(grants, using)
+        valid = _lock_valid_grants(grants, using)
         at = clock.read(using, now)
-        heads = _lock_first_jobs(request, Counter(each.lane for each in won), at, using)
-        picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in won]
+        heads = _lock_first_jobs(request, Counter(each.lane for each in valid), at, using)
+        picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in valid]
         claimed = lease_jobs(
             waiting_jobs(using), filter(None, picked), worker=worker, lease=request.lease, at=at, using=using
         )
@@ -127,14 +130,17 @@ def start(
         jobs = {job.job_id: job for job in claimed}
         started = [
             (grant, jobs.get(pick.job.job_id) if pick else None)
-            for grant, pick in zip(won, picked, strict=True)
+            for grant, pick in zip(valid, picked, strict=True)
         ]
         _consume_grants([(grant, job) for grant, job in started if job], at, using)
     return started
 
 
 def _lock_valid_grants(grants: Sequence[Grant], using: str) -> list[Grant]:
-    """Lock the grants' rate limits and places. Return the grants whose rows are now locked and unchanged."""
+    """Lock the limit rows that each planned job start (grant) depends on, and return the still valid grants.
+
+    A grant is dropped if another worker has locked or changed one of its rows since they were read.
+    """
     paces = {gate.row.key for each in grants for gate in each.paces}
     takes = dict(_lock_and_read_column(paces, model=Limit, column="takes", using=using))
     places = [place.id for each in grants for place in each.places]
@@ -158,8 +164,12 @@ def _lock_and_read_column(
 def _lock_first_jobs(
     request: ClaimRequest, counts: Mapping[str, int], at: datetime, using: str
 ) -> dict[str, list[Candidate]]:
-    """Lock each lane's first unlocked jobs by primary key, because a sort on MySQL locks all it reads."""
-    first, mine = (
+    """Lock and return the first ``counts[lane]`` jobs of each lane, skipping jobs that others have locked.
+
+    The ids are read first and then locked by primary key, because on MySQL a locking query with a sort would
+    lock every row that it reads.
+    """
+    first, locked = (
         _read_first_ids(request.queue, counts, at, using),
         {lane: list[Candidate]() for lane in counts},
     )
@@ -172,14 +182,14 @@ def _lock_first_jobs(
 
     untried = {lane: in_order(lane) for lane in counts}
     while tried := {
-        job_id: lane for lane in counts for job_id in islice(untried[lane], counts[lane] - len(mine[lane]))
+        job_id: lane for lane in counts for job_id in islice(untried[lane], counts[lane] - len(locked[lane]))
     }:
         rows = _lock_jobs([*tried, UNUSED_ID], request.queue, request.skip_names, at, using=using)
         free = {pick.job.job_id: pick for pick in (Candidate.from_row(row, at) for row in rows)}
         for job_id, lane in tried.items():
             if job_id in free and free[job_id].job.lane == lane:
-                mine[lane].append(free[job_id])
-    return mine
+                locked[lane].append(free[job_id])
+    return locked
 
 
 def _read_first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[UUID]]:
@@ -200,7 +210,7 @@ def _lock_jobs(
 
 
 def _consume_grants(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
-    """Assign the granted places to the started jobs, and count the starts against the rate limits."""
+    """Record started jobs against their limits: each takes a ``Place`` row, and counts towards the rate."""
     places = [
         Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fencing_number or 0)
         for grant, job in started

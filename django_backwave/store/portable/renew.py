@@ -1,4 +1,4 @@
-"""Renews leases through the fence, with one UPDATE for each group that gets the same values."""
+"""Renews leases through the fence. Leases that get the same new values share one UPDATE."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ def renew(
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, bool]:
-    """Return the renewed attempts, each with whether its cancel was requested."""
+    """Extend the leases, and return the renewed attempts, each with whether its cancel was requested."""
     renewals: dict[AttemptKey, bool] = {}
     with write_transaction(using):
         leases = Lease.objects.using(using).of([key.job_id for key in held]).order_by("pk")
@@ -47,7 +47,8 @@ def renew(
                 _renew_rows, held, ends=ends, progress=text, cause=cause, worker=worker, using=using, now=now
             )
             count = renewing(keys)
-            if 0 < count < len(keys):  # the count doesn't show which were renewed, so repeat it one by one
+            # If only some rows matched, the count doesn't show which ones, so renew them again one by one.
+            if 0 < count < len(keys):
                 keys = [key for key in keys if renewing([key])]
             if count:
                 renewals |= {key: found[key][1] is not None for key in keys}
@@ -65,7 +66,7 @@ def _renew_rows(
     using: str,
     now: datetime | None,
 ) -> int:
-    """Renew attempts that have the same number and new values; return how many the fence let through."""
+    """Renew leases in one UPDATE, and return how many passed the fence. All need the same attempt number."""
     values: dict[str, Any] = {"lease_expires_at": ends}
     starts = {key.job_id: at for key in keys if (at := held[key]) is not None}
     if starts:

@@ -16,7 +16,9 @@ def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> S
     due: dict[str, float] = {}
     for queue in ready_queues(queues, using):
         if firsts := [
-            at for level in ready_priorities(queue, using) for at in _earliest_due_time(queue, level, using)
+            at
+            for priority in ready_priorities(queue, using)
+            for at in _earliest_due_time(queue, priority, using)
         ]:
             now = clock.read(using, now)
             due[queue] = (to_utc(min(firsts)) - now).total_seconds()
@@ -25,7 +27,7 @@ def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> S
 
 def _earliest_due_time(queue: str, priority: int, using: str) -> list[datetime]:
     """Return the earliest due time of a queue and a priority, in a list that is empty if no job is left."""
-    track = ready_jobs(using).filter(queue=queue, priority=priority).order_by(timestamp_order("due_at"))
-    first = list(track.values_list("due_at", flat=True)[:1])
+    jobs = ready_jobs(using).filter(queue=queue, priority=priority).order_by(timestamp_order("due_at"))
+    first = list(jobs.values_list("due_at", flat=True)[:1])
     require_readable(None not in first)
     return first

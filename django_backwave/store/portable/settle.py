@@ -16,7 +16,8 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, write_transaction
 
-#: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
+#: Jobs whose outputs have at most this many characters can share one UPDATE. An UPDATE with many longer
+#: outputs could exceed MySQL's ``max_allowed_packet``.
 MAX_GROUPED_OUTPUT_CHARS = 4000
 
 
@@ -38,7 +39,8 @@ def settle(
     try:
         matched = write(group_key=_update_group_key)
     except _TornGroup:
-        matched = write(group_key=lambda each: each.key)  # the first try was rolled back: one UPDATE per job
+        # The first try was rolled back. Retry with one UPDATE per job, to learn which jobs pass the fence.
+        matched = write(group_key=lambda each: each.key)
     cancelled = JobState.CANCELLED
     return {
         s.key: SettleVerdict.CANCELLED if s.decision.state is cancelled else SettleVerdict.APPLIED
@@ -80,7 +82,10 @@ def _write_groups(
 def _lock_skipping_locked(
     settlements: Sequence[Settlement], with_parents: bool, using: str
 ) -> list[Settlement]:
-    """Lock the rows that nobody else has locked, and return their settlements, with any cancel applied."""
+    """Lock the jobs that nobody else has locked, and return their settlements.
+
+    If a job's cancel was requested and the job has not succeeded, its settlement is changed to a cancel.
+    """
     leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
     rows = skip_locked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
     cancels = {pk: asked for pk, asked, latching in rows if with_parents or latching is None}

@@ -18,7 +18,7 @@ def uuids(values: Iterable[UUID]) -> str:
 
 
 def numbers(values: Iterable[float | None]) -> str:
-    """Return an array of numbers or NULLs, exact to the last bit."""
+    """Return an array of numbers or NULLs. Floats keep their full precision."""
     return _format_array(list(values), repr)
 
 
@@ -45,7 +45,8 @@ def strings(values: Iterable[str | None]) -> str:
 
 def _format_array[T](values: list[T | None], element: Callable[[T], str]) -> str:
     first = values[0] if values else None
-    # Most columns repeat one value, so format it once. Zero is excluded, because 0.0 equals -0.0.
+    # Most columns repeat one value, so format it only once. That shortcut is skipped for zero, because 0.0
+    # and -0.0 are equal but are formatted differently.
     if first != 0 and values.count(first) == len(values):
         return "{" + ",".join(["NULL" if first is None else element(first)] * len(values)) + "}"
     return "{" + ",".join(["NULL" if value is None else element(value) for value in values]) + "}"

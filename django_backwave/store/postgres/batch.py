@@ -37,8 +37,8 @@ def settle_and_claim(
     values: dict[str, Any] = {"worker": worker, "now": now}
     for part in parts:
         values |= part.values
-    what = "_and_".join(part.what for part in parts)
-    verdicts, result = _parse_rows(plan_cache.fetch(what, sql, values, using=using), settlements)
+    label = "_and_".join(part.label for part in parts)
+    verdicts, result = _parse_rows(plan_cache.fetch(label, sql, values, using=using), settlements)
     trim_history(settlements, verdicts, using=using)
     return verdicts, result
 
@@ -88,9 +88,12 @@ def _parse_rows(
     )
 
 
-def _parse_verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, SettleVerdict]:
-    """Parse the batch positions of the written settlements. They count from 1; negative means cancelled."""
+def _parse_verdicts(indexes: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, SettleVerdict]:
+    """Return a verdict for each written settlement, from the string that the settle's SQL has returned.
+
+    The string lists indexes into ``settlements``, counted from 1. A negative index marks a cancelled job.
+    """
     return {
         settlements[abs(position) - 1].key: SettleVerdict.APPLIED if position > 0 else SettleVerdict.CANCELLED
-        for position in map(int, settled.split())
+        for position in map(int, indexes.split())
     }

@@ -20,10 +20,10 @@ from django_backwave.store.postgres.statement_parts import StatementPart, summar
 
 
 def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> StatementPart:
-    """Return the part of a statement that claims the requested jobs."""
+    """Return the SQL and the parameters that claim the requested jobs, ready to be combined with a settle."""
     values: dict[str, Any] = {
         "queue": request.queue,
-        # A parameter, because the limit varies and the driver caches every distinct SQL string.
+        # Send the limit as a parameter. It varies, and the driver would cache a SQL string for each value.
         "limit": request.limit,
         "lease": request.lease,
         "slots": request.slots,
@@ -71,7 +71,8 @@ _PRIORITIES_OF_QUEUE = f"""level(priority) AS (
         )"""
 
 
-#: The priorities of several queues, queue by queue. All are listed, as the due jobs may have the lowest one.
+#: The distinct priorities of several queues' ready jobs, queue by queue and highest first. The list is always
+#: complete, because the only due jobs may have the lowest priority.
 _PRIORITIES_OF_QUEUES = f"""level AS MATERIALIZED (
             SELECT given.queue, track.priority
               FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
@@ -88,8 +89,9 @@ _PRIORITIES_OF_QUEUES = f"""level AS MATERIALIZED (
         )"""
 
 
-#: Joins the request's ``start_after``, which the SQL calls ``past``. While an old snapshot is open, jobs that
-#: were claimed long ago stay in the index, and without this hint each claim would scan all of them.
+#: Joins the queue positions at which earlier claims stopped (``start_after``, called ``past`` in the SQL).
+#: While a long transaction is open, PostgreSQL keeps the index entries of jobs that were claimed long ago.
+#: Starting after these positions saves each claim from scanning all those entries.
 _JOIN_START_AFTER = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
                              %(past_ids)s::uuid[]) AS past(priority, due_at, id)
                     ON past.priority = level.priority{and_queue}"""
@@ -107,7 +109,7 @@ _MAY_PREFETCH = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 @cache
 def _claim_sql(
     table: str,
-    moment: str,
+    now_sql: str,
     statement: str,
     *,
     windowed: bool,
@@ -130,7 +132,7 @@ def _claim_sql(
         else (_PRIORITIES_OF_QUEUES if many else _PRIORITIES_OF_QUEUE).format(table=table)
     )
     queue = "level.queue" if many else "%(queue)s"
-    behind = (
+    hint_join = (
         _JOIN_START_AFTER.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
     )
     after_hint = _AFTER_HINT if hinted else ""
@@ -138,7 +140,7 @@ def _claim_sql(
     has_expired = f"COALESCE(j.expires_at <= {statement}, false)"
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
-              FROM level{behind} CROSS JOIN LATERAL (
+              FROM level{hint_join} CROSS JOIN LATERAL (
                 SELECT j.id, {has_expired} AS late, {_MAY_PREFETCH} AS may_wait,
                        j.lane IS NOT NULL AS lined
                   FROM {table} j
@@ -157,23 +159,23 @@ def _claim_sql(
                started_at = CASE WHEN pick.unrun THEN j.started_at END,
                progress = CASE WHEN pick.unrun THEN j.progress END,
                lease_expires_at = CASE WHEN NOT pick.unrun THEN
-                   {moment} + make_interval(secs => {clock.LEASE_SECONDS_SQL}) END,
-               finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
+                   {now_sql} + make_interval(secs => {clock.LEASE_SECONDS_SQL}) END,
+               finished_at = CASE WHEN pick.late THEN {now_sql} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
                {end_columns.dependent_columns_sql("pick.late", notifies=notifies)}
           FROM {"chosen" if prefetches else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
-        RETURNING pick.late, {returning_columns_sql(moment)})"""
+        RETURNING pick.late, {returning_columns_sql(now_sql)})"""
 
 
-def returning_columns_sql(moment: str) -> str:
+def returning_columns_sql(now_sql: str) -> str:
     """Return the RETURNING columns for ``parse_claimed_row``. The caller adds one column before them."""
     return f"""{", ".join(f'j."{name}"' for name in CLAIMED_COLUMNS)},
                ({fields.safe_timestamp_sql("j.due_at")}) AT TIME ZONE 'UTC',
                ({fields.safe_timestamp_sql("j.enqueued_at")}) AT TIME ZONE 'UTC',
-               {moment} AT TIME ZONE 'UTC',
-               extract(epoch FROM {moment} - {fields.safe_timestamp_sql("j.unroutable_since")})::float8,
-               extract(epoch FROM {fields.safe_timestamp_sql("j.expires_at")} - {moment})::float8,
+               {now_sql} AT TIME ZONE 'UTC',
+               extract(epoch FROM {now_sql} - {fields.safe_timestamp_sql("j.unroutable_since")})::float8,
+               extract(epoch FROM {fields.safe_timestamp_sql("j.expires_at")} - {now_sql})::float8,
                {_MAY_PREFETCH}"""
 
 
@@ -216,7 +218,8 @@ _LIMIT_TO_FREE_SLOTS = """, chosen AS (
         )"""
 
 
-#: Replaces ``_PRIORITIES_OF_QUEUE`` while names are paused. ``level`` then lists the request's windows.
+#: Replaces ``_PRIORITIES_OF_QUEUE`` while job names are paused. It lists each priority with the first and the
+#: last queue position to search, so that a claim reads only a bounded number of paused jobs.
 _WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
             SELECT * FROM unnest(%(priorities)s::smallint[],
                                  %(after_at)s::timestamptz[], %(after_id)s::uuid[],
@@ -224,7 +227,8 @@ _WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
         )"""
 
 
-#: The extra condition while names are paused. The claim's index serves the row comparisons.
+#: While job names are paused, this condition excludes them, and keeps the search between two queue positions.
+#: PostgreSQL answers both row comparisons from the index on ready jobs.
 _IN_WINDOW = """
     AND (j.due_at, j.id) > (COALESCE(level.after_at, '-infinity'),
                             COALESCE(level.after_id, '00000000-0000-0000-0000-000000000000'))
@@ -234,7 +238,7 @@ _IN_WINDOW = """
 
 
 def _window_values(windows: Windows) -> dict[str, Any]:
-    """Return the parameters of a claim that skips paused names, which the SQL calls ``without``."""
+    """Return the SQL parameters for a claim that skips paused job names: the names, and where to search."""
     after = [window.after for window in windows.by_priority.values()]
     end = [window.end for window in windows.by_priority.values()]
     return {

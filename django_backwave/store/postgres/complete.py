@@ -26,7 +26,8 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     quote = connections[using].ops.quote_name
     tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
     sql = _complete_sql(*tables, clock.current_time_sql(now), notifies=notify.is_enabled())
-    # A constraint that fails here counts as the handler's failure. At COMMIT the outcome would be in doubt.
+    # Check deferred constraints now, so that a violation counts as the handler's failure. If COMMIT raised
+    # the error instead, the worker would have to treat the job's outcome as unknown.
     checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT_MILLISECONDS:d}"]
     values = {
         "id": settlement.job_id,

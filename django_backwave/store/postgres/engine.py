@@ -1,4 +1,4 @@
-"""Gathers this folder's functions into an ``Engine``."""
+"""Re-exports the PostgreSQL engine's functions, so that this module implements the ``Engine`` protocol."""
 
 from django_backwave.store.postgres.batch import claim, settle, settle_and_claim
 from django_backwave.store.postgres.complete import complete

@@ -46,9 +46,9 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
-    """Insert a latch for each pair of a parent and a child, with one statement.
+    """Insert a latch (the row that makes a child wait for a parent) for each pair of parent and child.
 
-    The latches' ids follow the position in ``parents``, which the SQL calls ``place``.
+    This is one statement. A child's latches get ascending ids in the order of ``parents``.
     """
     ids, ends, fresh = zip(*parents, strict=True)
     sql = f"""

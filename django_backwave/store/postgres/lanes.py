@@ -1,4 +1,4 @@
-"""Lists lanes, reads their first jobs and their gates, and starts their jobs, with one statement each."""
+"""PostgreSQL's queries for jobs under a limit: they list lanes, read the limits' state, and lease jobs."""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
@@ -23,7 +23,8 @@ _WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
     """Return the next ``size`` lanes of a queue in descending order, and whether there may be more.
 
-    The index is read backwards, because while an old snapshot is open, each lane starts with dead entries.
+    The index is read backwards. While a long transaction is open, each lane's range of the index begins with
+    the entries of jobs that have already started, and a forward scan would have to skip them all.
     """
     step = f"SELECT j.lane FROM {_WAITING} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
     sql = f"""
@@ -46,7 +47,7 @@ def read_heads(
     using: str,
     now: datetime | None,
 ) -> list[LaneHead]:
-    """Return the next job of each non-empty lane. ``start_after`` has start positions for some lanes."""
+    """Return the next job of each non-empty lane. A lane in ``start_after`` is read from that position."""
     columns = f"j.id, j.name, ({safe_timestamp_sql('j.due_at')}) AT TIME ZONE 'UTC'"
     first = _first_jobs_sql(columns, "", "1", clock.statement_time_sql(now), hinted=bool(start_after))
     hints = _JOIN_START_AFTER if start_after else ""
@@ -57,10 +58,10 @@ def read_heads(
     return [LaneHead(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
-def _first_jobs_sql(columns: str, condition: str, limit: str, statement: str, *, hinted: bool) -> str:
+def _first_jobs_sql(columns: str, condition: str, limit: str, statement_time: str, *, hinted: bool) -> str:
     """Return a SELECT for the first jobs that may start in the lane ``turn.lane``."""
-    first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
-                   AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
+    first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement_time}
+                   AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement_time}) IS NOT TRUE
                    {condition} {{}}
                  ORDER BY j.priority DESC, j.due_at, j.id LIMIT {limit}"""
     either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_WITHOUT_HINT, _AFTER_HINT))
@@ -95,12 +96,12 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Limit
 
 
 @cache
-def _gates_sql(moment: str) -> str:
+def _gates_sql(now_sql: str) -> str:
     state = f"SELECT j.state FROM {_JOBS} j WHERE j.id = p.job_id AND j.attempt = p.attempt"
-    instants = [f"({safe_timestamp_sql(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
-    columns = ", ".join([*instants, *(f'"{name}"' for name in LimitRow._fields[3:])])
+    timestamps = [f"({safe_timestamp_sql(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
+    columns = ", ".join([*timestamps, *(f'"{name}"' for name in LimitRow._fields[3:])])
     return f"""
-        SELECT {moment} AT TIME ZONE 'UTC', given.key,
+        SELECT {now_sql} AT TIME ZONE 'UTC', given.key,
                (SELECT array_agg(ARRAY[p.number, p.fence, ({state})]) FROM {_PLACES} p
                  WHERE p.gate = given.key), own.*
           FROM unnest(%(keys)s::varchar[]) AS given(key)
@@ -116,7 +117,10 @@ def start(
     using: str,
     now: datetime | None,
 ) -> StartedGrants:
-    """Start a job for each grant that is still valid. ``start_after`` has start positions for some lanes."""
+    """Lease a job from a lane for each grant (a limit's permission to start one job) that still holds.
+
+    A lane that has a position in ``start_after`` is searched from that position.
+    """
     places = [(nth, place) for nth, each in enumerate(grants, 1) for place in each.places]
     paces = [(nth, gate) for nth, each in enumerate(grants, 1) for gate in each.paces]
     paced = list(dict.fromkeys(gate for _, gate in paces))
@@ -153,7 +157,7 @@ def start(
 
 
 @cache
-def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> str:
+def _start_sql(now_sql: str, statement_time: str, *, paced: bool, hinted: bool) -> str:
     # Names in the SQL:
     #   lost       the grants whose rows have changed or are locked
     #   won        the other grants
@@ -165,11 +169,11 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
     # join would get a plan that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
-    first = _first_jobs_sql("j.id", unpaused, limit, statement, hinted=hinted)
+    first = _first_jobs_sql("j.id", unpaused, limit, statement_time, hinted=hinted)
     lock_rate_limits = _LOCK_RATE_LIMITS if paced else ""
     lease_end = f"{_MOMENT} + make_interval(secs => {clock.LEASE_SECONDS_SQL})"
     return f"""
-        WITH moment AS MATERIALIZED (SELECT {instant} AS at){lock_rate_limits}, lost AS MATERIALIZED (
+        WITH moment AS MATERIALIZED (SELECT {now_sql} AS at){lock_rate_limits}, lost AS MATERIALIZED (
             SELECT g.nth FROM {_GRANT_PLACES}
              WHERE (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
                        FOR NO KEY UPDATE SKIP LOCKED) IS NULL
@@ -202,7 +206,8 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
 
 _MOMENT = "(SELECT at FROM moment)"
 
-#: The places and the rate limits that each grant needs. A grant gets all of them or none.
+#: Two tables that list, by grant number, the ``Place`` rows and the rate limits that a job needs to start.
+#: The job starts only if it gets all of them.
 _GRANT_PLACES = """unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(place_gates)s::varchar[],
                %(numbers)s::int[], %(seen)s::bigint[]) AS g(nth, place, gate, number, seen)"""
 _GRANT_RATE_LIMITS = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"
@@ -227,7 +232,7 @@ _CONSUME_RATE_LIMITS = f""", spent AS (
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
         )"""
 
-#: Joins each lane to its hint. In the SQL, ``past`` is ``start_after``.
+#: Joins each lane to the position after which its search starts (``start_after``, called ``past`` here).
 _JOIN_START_AFTER = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
            %(past_at)s::timestamptz[], %(past_ids)s::uuid[]) AS past(lane, priority, at, id) USING (lane)"""
 _WITHOUT_HINT = "AND past.id IS NULL"

@@ -36,7 +36,7 @@ PLANNER_SETTINGS = {
     "jit": "off",
 }
 
-#: Is sent before each of our prepared statements on a handler's connection.
+#: Is sent before each of our prepared statements on a handler's connection, which lacks ``PLANNER_SETTINGS``.
 DISABLE_SEQSCAN_SQL = "SET LOCAL enable_seqscan = off; "
 
 #: Errors that turn preparing off for the connection: an unknown or duplicate name (caused by a pooler), or a
@@ -64,14 +64,15 @@ class _PreparedStatement(NamedTuple):
     parameters: tuple[str, ...]
 
 
-def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list[tuple[Any, ...]]:
+def fetch(label: str, sql: str, values: Mapping[str, Any], *, using: str) -> list[tuple[Any, ...]]:
     """Run a statement and return its rows. The statement is prepared if the connection allows that.
 
-    ``what`` is its label in ``pg_stat_activity`` and ``pg_prepared_statements``. After an error, an open
+    ``label`` appears in ``pg_stat_activity`` and ``pg_prepared_statements``. After an error, an open
     transaction stays usable, unless this was that transaction's first statement on a worker's connection.
     """
     connection = connections[using]
-    # No savepoint is needed outside a transaction, or for its first statement: there is no work to lose.
+    # A failed statement normally needs a savepoint to protect the transaction's earlier work. Skip the
+    # savepoint if there is no such work: outside a transaction, or for a transaction's first statement.
     is_own = connection.settings_dict.get(KEEPS_PLANS_SETTING) and (
         not connection.in_atomic_block or _is_first_statement(connection)
     )
@@ -81,17 +82,17 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
         if names is None or not binds_client_side(cursor):
             cursor.execute(sql, values)
         else:
-            _execute_prepared(cursor, _build_prepared_statement(what, sql), sql, values, names)
+            _execute_prepared(cursor, _build_prepared_statement(label, sql), sql, values, names)
         rows: list[tuple[Any, ...]] = cursor.fetchall()
         return rows
 
 
-def execute_write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
+def execute_write(label: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
     """Run a statement on a handler's connection, and return how many rows it has written.
 
     That session lacks ``PLANNER_SETTINGS``, so each prepared call disables table scans for itself.
     """
-    connection, statement = connections[using], _build_prepared_statement(what, sql, DISABLE_SEQSCAN_SQL)
+    connection, statement = connections[using], _build_prepared_statement(label, sql, DISABLE_SEQSCAN_SQL)
     names = None if needs_commit(connection) else _get_prepared_names(connection, _may_prepare)
     with connection.cursor() as cursor:
         if names is None or not binds_client_side(cursor):
@@ -104,14 +105,15 @@ def execute_write(what: str, sql: str, values: Mapping[str, Any], *, using: str)
 
 
 def fetch_row_after_commands(
-    what: str, before: list[str], sql: str, values: Mapping[str, Any], *, using: str
+    label: str, before: list[str], sql: str, values: Mapping[str, Any], *, using: str
 ) -> Any:
     """In a handler's transaction, run the commands in ``before`` and then ``sql``, and return its first row.
 
     A savepoint is set first, so that the handler's work survives if the prepared statement has disappeared.
     """
-    connection, statement = connections[using], _build_prepared_statement(what, sql, DISABLE_SEQSCAN_SQL)
-    # Under a virtual clock the test's transaction continues afterwards, and must keep its planner settings.
+    connection, statement = connections[using], _build_prepared_statement(label, sql, DISABLE_SEQSCAN_SQL)
+    # Don't prepare in tests with a virtual clock. A prepared call disables table scans until the transaction
+    # ends, and the test's transaction goes on after the job.
     names = None if clock.is_virtual() else _get_prepared_names(connection, _may_prepare)
     with connection.cursor() as cursor:
         if names is None or not binds_client_side(cursor):
@@ -119,7 +121,8 @@ def fetch_row_after_commands(
         before = [*before, f"SAVEPOINT {_SAVEPOINT_NAME}"]
         try:
             if statement.name not in names:
-                cursor.execute("; ".join([*before, statement.prepare]))  # PREPARE survives a rollback
+                # The name stays valid whatever the transaction does, because a rollback doesn't undo PREPARE.
+                cursor.execute("; ".join([*before, statement.prepare]))
                 names.add(statement.name)
                 before = []
             given = [values[parameter] for parameter in statement.parameters]
@@ -158,7 +161,7 @@ def _may_prepare(connection: Any) -> bool:
 
 
 def _is_first_statement(connection: Any) -> bool:
-    """Whether the open block has sent nothing yet: the driver sends BEGIN with the first statement."""
+    """Whether the open atomic block has sent no statement yet. The driver delays BEGIN until the first."""
     return connection.connection is not None and connection.connection.info.transaction_status == _IDLE
 
 
@@ -207,14 +210,14 @@ def _execute_prepared(
 
 
 @lru_cache(maxsize=64)
-def _build_prepared_statement(what: str, sql: str, before: str = "") -> _PreparedStatement:
+def _build_prepared_statement(label: str, sql: str, before: str = "") -> _PreparedStatement:
     numbers: dict[str, int] = {}
 
     def number(parameter: re.Match[str]) -> str:
         return f"${numbers.setdefault(parameter[1], len(numbers) + 1)}"
 
     text = _PARAMETER.sub(number, sql).replace("%%", "%")
-    name = f"backwave_{what}_{blake2b(text.encode(), digest_size=8).hexdigest()}"
+    name = f"backwave_{label}_{blake2b(text.encode(), digest_size=8).hexdigest()}"
     given = f"({', '.join(['%s'] * len(numbers))})" if numbers else ""
     return _PreparedStatement(
         name, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers)

@@ -22,7 +22,7 @@ def renew(
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, bool]:
-    """Return the renewed attempts, each with whether its cancel was requested."""
+    """Extend the leases, and return the renewed attempts, each with whether its cancel was requested."""
     sql = _renew_sql(f'"{Job._meta.db_table}"', clock.current_time_sql(now), with_progress=bool(progress))
     keys = sorted(held)
     values: dict[str, Any] = {
@@ -42,7 +42,7 @@ def renew(
 
 
 @cache
-def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
+def _renew_sql(jobs: str, now_sql: str, *, with_progress: bool) -> str:
     progress = ", progress = COALESCE(m.progress, j.progress)" if with_progress else ""
     return f"""
         WITH mine AS MATERIALIZED (
@@ -52,12 +52,12 @@ def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
                 AS v(id, attempt, started_at, progress, cause)
              CROSS JOIN LATERAL (
                 SELECT 1 FROM {jobs} j
-                 WHERE {fence.GUARD.format(instant=instant)}
+                 WHERE {fence.GUARD.format(instant=now_sql)}
                    FOR NO KEY UPDATE SKIP LOCKED) held
         )
         UPDATE {jobs} j
            SET lease_expires_at =
-                   {instant} + make_interval(secs => {clock.LEASE_SECONDS_SQL}),
+                   {now_sql} + make_interval(secs => {clock.LEASE_SECONDS_SQL}),
                cause = COALESCE(m.cause, j.cause),
                started_at = COALESCE(j.started_at, m.started_at){progress}
           FROM mine m WHERE j.id = m.id

@@ -13,7 +13,7 @@ from django_backwave.store.postgres import arrays, plan_cache
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> ScanResult:
-    """Return the seconds until the earliest job of each queue is due, and whether any job waits."""
+    """Return the seconds until the earliest job of each queue is due, and whether any job is WAITING."""
     sql = _scan_sql(f'"{Job._meta.db_table}"', clock.current_time_sql(now), every=queues is None)
     due = dict(
         plan_cache.fetch("scan", sql, {"queues": arrays.strings(queues or ()), "now": now}, using=using)
@@ -23,7 +23,7 @@ def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> S
 
 
 @cache
-def _scan_sql(table: str, instant: str, *, every: bool) -> str:
+def _scan_sql(table: str, now_sql: str, *, every: bool) -> str:
     if every:
         level = f"""
             (SELECT j.queue, j.priority FROM {table} j WHERE j.state = {READY}
@@ -44,11 +44,12 @@ def _scan_sql(table: str, instant: str, *, every: bool) -> str:
                 SELECT j.priority FROM {table} j
                  WHERE j.state = {READY} AND j.queue = level.queue AND j.priority > level.priority
                  ORDER BY j.priority LIMIT 1) next"""
-    # Before version 17, PostgreSQL refuses to subtract an infinite instant.
-    # The row without a queue says that a job waits. It is searched backwards, as in ``list_lanes()``.
+    # ``safe_timestamp_sql`` is needed because PostgreSQL before 17 refuses to subtract an infinite timestamp.
+    # The last SELECT adds a row with a NULL queue if any job is WAITING. It reads the index backwards, to
+    # avoid the entries of already started jobs, as ``list_lanes()`` does.
     return f"""
         WITH RECURSIVE level(queue, priority) AS ({level})
-        SELECT level.queue, extract(epoch FROM {safe_timestamp_sql("min(first.due_at)")} - {instant})::float8
+        SELECT level.queue, extract(epoch FROM {safe_timestamp_sql("min(first.due_at)")} - {now_sql})::float8
           FROM level CROSS JOIN LATERAL (
             SELECT j.due_at FROM {table} j
              WHERE j.state = {READY} AND j.queue = level.queue AND j.priority = level.priority

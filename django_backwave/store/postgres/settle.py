@@ -21,7 +21,10 @@ from django_backwave.store.postgres.statement_parts import StatementPart, summar
 def settle_part(
     settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
 ) -> StatementPart:
-    """Return the part of a statement that settles. It skips jobs with children unless ``with_parents``."""
+    """Return the SQL and the parameters that write these outcomes, ready to be combined with a claim.
+
+    The SQL skips jobs that have children, unless ``with_parents`` is set.
+    """
     quote = connections[using].ops.quote_name
     tagged = [settlement for settlement in settlements if settlement.tags]
     tables = _settle_sql(
@@ -46,9 +49,12 @@ def settle_part(
     return StatementPart("settle", tables, select, values)
 
 
-def _variant_value(column: str, kind: str, row: str = "m") -> str:
-    """Return SQL that looks up a row's value in a per-variant array. See ``_settlement_arrays``."""
-    return f"(%({column})s::{kind}[])[{row}.variant]"
+def _variant_value(column: str, sql_type: str, row: str = "m") -> str:
+    """Return SQL that reads a job's value from the array parameter ``column``.
+
+    Jobs with identical outcomes share one array element, whose index is the job's ``variant``.
+    """
+    return f"(%({column})s::{sql_type}[])[{row}.variant]"
 
 
 _HAS_ENDED = f"m.cancelled OR m.state >= {SUCCEEDED}"
@@ -59,8 +65,8 @@ def _settle_sql(
     jobs: str,
     attempts: str,
     tags: str | None,
-    instant: str,
-    moment: str,
+    now_sql: str,
+    shared_now_sql: str,
     *,
     notifies: bool,
     with_parents: bool,
@@ -92,7 +98,7 @@ def _settle_sql(
              CROSS JOIN LATERAL (
                 SELECT j.cancel_requested_at IS NOT NULL AS asked, COALESCE(j.unstarted, 0) AS unstarted
                   FROM {jobs} j
-                 WHERE {fence.GUARD.format(instant=instant)}
+                 WHERE {fence.GUARD.format(instant=now_sql)}
                    {"" if with_parents else "AND j.latching IS NULL"}
                    FOR NO KEY UPDATE SKIP LOCKED) held
         ), settled AS (
@@ -100,23 +106,23 @@ def _settle_sql(
                SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,
                    failures = CASE WHEN m.cancelled THEN j.failures ELSE {failures} END,
                    due_at = CASE WHEN m.cancelled OR {due_in} IS NULL THEN j.due_at
-                            ELSE {moment}
+                            ELSE {shared_now_sql}
                                  + make_interval(secs => LEAST({due_in}, {MAX_SECONDS:f}))
                             END,
                    unstarted = CASE WHEN {_variant_value("unstarteds", "bool")} THEN m.unstarted + 1
                                ELSE j.unstarted END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
-                   finished_at = CASE WHEN {_HAS_ENDED} THEN {moment} END,
+                   finished_at = CASE WHEN {_HAS_ENDED} THEN {shared_now_sql} END,
                    cause = CASE WHEN m.cancelled THEN %(cancel_cause)s
                            ELSE COALESCE({_variant_value("causes", "text")}, j.cause) END,
                    output = {_variant_value("outputs", "text")},
                    progress = COALESCE({_variant_value("progresses", "text")}, j.progress),
                    first_due_at = CASE WHEN {_variant_value("lates", "bool")} AND NOT m.cancelled
                                   THEN COALESCE(j.first_due_at, CASE WHEN j.lane IS NULL THEN j.due_at END,
-                                                {moment}) END,
+                                                {shared_now_sql}) END,
                    unroutable_since = CASE WHEN {_variant_value("unroutables", "bool")}
-                                      THEN COALESCE(j.unroutable_since, {moment}) END,
+                                      THEN COALESCE(j.unroutable_since, {shared_now_sql}) END,
                    {end_columns.dependent_columns_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
@@ -124,7 +130,7 @@ def _settle_sql(
                    error_class, message, traceback)
             SELECT m.id, m.attempt,
                    CASE WHEN {_variant_value("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
-                   %(worker)s, m.started_at, {moment},
+                   %(worker)s, m.started_at, {shared_now_sql},
                    CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_variant_value("outcomes", "varchar")} END,
                    {_variant_value("classes", "text")}, {_variant_value("messages", "text")},
                    {_variant_value("tracebacks", "text")}
@@ -164,7 +170,8 @@ def _settlement_arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "ids": arrays.uuids([settlement.report.job.job_id for settlement in settlements]),
         "numbers": arrays.numbers([settlement.report.job.attempt for settlement in settlements]),
         "variants": arrays.numbers(variants),
-        # The SQL adds these offsets to the claim time. In Python that would cost more than all other columns.
+        # Send each start as seconds after the claim, and let the SQL compute the timestamp. Computing and
+        # formatting the timestamps in Python would cost more than all the other columns together.
         "started_afters": arrays.numbers([settlement.report.started_after for settlement in settlements]),
         "claims": arrays.timestamps(claims),
         "states": arrays.numbers([decision.state.value for decision in decisions]),

@@ -13,24 +13,28 @@ from django_backwave.store.postgres import arrays
 
 @dataclass(frozen=True, slots=True)
 class StatementPart:
-    """A part of a statement: its label, its common table expressions, a select, and the parameters."""
+    """The SQL of a claim or of a settle, in pieces from which one statement for both can be assembled.
 
-    what: str
+    ``tables`` holds the common table expressions, ``select`` the final SELECT, and ``values`` the parameters.
+    """
+
+    label: str
     tables: str
     select: str
     values: dict[str, Any]
 
 
-#: The indexes of the two columns that a summary row uses.
+#: The positions of the string and of the number in a row from ``summary_row_sql()``.
 SUMMARY_TEXT_INDEX = 1 + CLAIMED_COLUMNS.index("payload")
 SUMMARY_NUMBER_INDEX = 1 + CLAIMED_COLUMNS.index("attempt")
 
 
 @cache
 def summary_row_sql(using: str, *, text: str = "NULL::text", number: str = "NULL::int") -> str:
-    """Return a SELECT for a row with the columns of a claimed job, which holds only a string and a number.
+    """Return a SELECT for one row that carries a string or a number, and is otherwise NULL.
 
-    One such row reports a whole settle. One row per report would be most of a busy worker's traffic.
+    The row has the column types of a claimed job, so that it can share a UNION with the claimed jobs. One
+    such row reports a whole settle, because one row per job would be most of a busy worker's traffic.
     """
     kinds = (arrays.column_type(Job._meta.get_field(name), using) for name in CLAIMED_COLUMNS)
     row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "float8", "bool")]

@@ -1,1 +1,1 @@
-"""The writes while a job runs: lease renewals, and the marks of steps, ``once()`` and Celery tasks."""
+"""What a worker writes while a job runs: lease renewals, and records of steps, effects and task starts."""

@@ -23,12 +23,13 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store.database import clock
 from django_backwave.store.running import marks
 
-#: The names of the marks. Each mark stores the number of the job's latest attempt when it was written.
+#: The values of ``Mark.name`` for a Celery task's events. Each such row stores the job's attempt number at
+#: the time of the event.
 STARTED = "celery-started"
 REVOKED = "celery-revoked"
 REQUEUED = "celery-requeued"
 
-#: How many later marks are searched for the one that records a task's success. That search has no index.
+#: How many ``Mark`` rows after a task's own start ``has_succeeded()`` searches. No index helps that search.
 MAX_MARKS_SEARCHED = 50_000
 
 
@@ -50,7 +51,7 @@ def is_cancelled_or_revoked(key: AttemptKey, *, using: str) -> bool:
 def leases_with_cancel_request(*, using: str) -> LeaseQuerySet:
     """Return the running tasks whose cancel was requested."""
     leases: LeaseQuerySet = Lease.objects.using(using)
-    # ORDER BY forces the lease index. Without it, PostgreSQL may scan the whole table and find nothing.
+    # The ordering makes PostgreSQL use the index on leases. Otherwise it may scan the whole job table.
     return leases.filter(
         lease_expires_at__isnull=False, schema=SCHEMA, cancel_requested_at__isnull=False
     ).order_by("lease_expires_at")
@@ -63,14 +64,17 @@ def cancel_requests_on_silent_workers(*, since: datetime, using: str) -> LeaseQu
 
 
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
-    """Whether a later task's start mark records that this attempt has succeeded."""
+    """Whether this attempt is known to have succeeded, even if its worker died before writing the outcome.
+
+    The evidence is the start mark of the next task in the same thread, which names the attempt.
+    """
     starts = Mark.objects.using(using).filter(name=STARTED)
-    own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
+    own_mark_ids = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
     # Search the JSON as text, because a mark written by version 0.3 may name two attempts.
-    naming = starts.alias(text=Cast("result", TextField())).filter(
+    naming_attempt = starts.alias(text=Cast("result", TextField())).filter(
         text__contains=encode_json(_attempt_label(key))
     )
-    return any(naming.filter(pk__range=(pk, pk + MAX_MARKS_SEARCHED)).exists() for pk in own)
+    return any(naming_attempt.filter(pk__range=(pk, pk + MAX_MARKS_SEARCHED)).exists() for pk in own_mark_ids)
 
 
 def _attempt_label(key: AttemptKey) -> str:
@@ -78,11 +82,12 @@ def _attempt_label(key: AttemptKey) -> str:
 
 
 def write_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
-    """Write a mark for each of these jobs, whose rows the caller has locked."""
+    """Insert or update the mark ``name`` of each job, with its attempt number. Lock the jobs' rows first."""
     if not attempts:
         return
     rows, at = Mark.objects.using(using), clock.current_time(using)
-    # By primary key: on MySQL an UPDATE that finds nothing locks a gap, and so does an INSERT after a DELETE.
+    # Find the existing marks first, and update them by primary key. On MySQL, both alternatives would take a
+    # gap lock: an UPDATE that matches no row, and a DELETE followed by an INSERT.
     old = dict(rows.filter(job_id__in=attempts, name=name).values_list("job_id", "pk"))
     new = [
         Mark(old.get(id), job_id=id, name=name, attempt=each, begun_at=at) for id, each in attempts.items()

@@ -1,4 +1,4 @@
-"""The heartbeat's writes: renews leases through the fence, reads cancels, and updates the worker's row."""
+"""A worker's heartbeat: renews its leases, reads cancel requests, and updates the worker's own row."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -38,8 +38,8 @@ def renew(
     renewals = {key: Renewal.CANCEL_REQUESTED if asked else Renewal.RENEWED for key, asked in renewed.items()}
     rest = held.keys() - renewals.keys()
     if rest:
-        still = fence.find_still_held(rest, worker, using=using, now=now)
-        renewals |= {key: Renewal.UNKNOWN if key in still else Renewal.LOST for key in rest}
+        still_held = fence.find_still_held(rest, worker, using=using, now=now)
+        renewals |= {key: Renewal.UNKNOWN if key in still_held else Renewal.LOST for key in rest}
     return renewals
 
 

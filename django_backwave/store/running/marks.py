@@ -23,7 +23,7 @@ _TIMESTAMP_FIELD = InstantField()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PriorMarkState:
-    """The state of a mark before this attempt. ``first`` is True if the mark didn't exist."""
+    """What earlier attempts have recorded about a ``once()`` effect. ``first`` means that none began it."""
 
     first: bool
     done: bool = False
@@ -33,10 +33,13 @@ class PriorMarkState:
 def begin_effect(
     key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
 ) -> PriorMarkState | None:
-    """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
+    """Record that a ``once()`` effect has begun, and return what earlier attempts have recorded about it.
+
+    Returns None if this attempt has lost its lease.
+    """
     if write_mark(key, name, overwrite=False, worker=worker, using=using, now=now):
         return PriorMarkState(first=True)
-    # Not ``first()``: it adds ORDER BY, which would scan all marks on a connection that disables sorts.
+    # Avoid ``first()``. It adds an ORDER BY, which would scan all marks on a connection that disables sorts.
     mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
     if mark is None or not fence.find_still_held([key], worker, using=using, now=now):
         return None
@@ -54,7 +57,7 @@ def write_mark(
     now: datetime | None = None,
     **given: Any,
 ) -> bool:
-    """Write a mark, and return whether the fence let it through.
+    """Insert or update the row that records a step or an effect. Returns False if the lease is lost.
 
     ``given`` may contain ``done`` and any of the mark's columns, with ``result`` as a JSON string. Other
     columns keep their values. A mark that is done is never changed. Without ``overwrite``, no existing mark
@@ -77,33 +80,34 @@ def write_mark(
 
 @cache
 def _write_mark_sql(
-    vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool, given: tuple[str, ...]
+    vendor: str, uses_database_clock: bool, overwrite: bool, unless_cancelled: bool, given: tuple[str, ...]
 ) -> str:
     marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
     cast = "::timestamptz" if vendor == "postgresql" else ""
     database_time = "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
-    instant = database_time if is_real else f"%(now)s{cast}"
-    begun_at = f"COALESCE(%(begun_at)s{cast}, {instant})" if "begun_at" in given else instant
-    changing = {
+    now_sql = database_time if uses_database_clock else f"%(now)s{cast}"
+    begun_at = f"COALESCE(%(begun_at)s{cast}, {now_sql})" if "begun_at" in given else now_sql
+    new_values = {
         each: f"%({each})s{cast * (each == 'until')}" for each in given if each not in ("begun_at", "done")
     }
-    changing["attempt"] = "j.attempt"
-    if "done" in given:  # last, because MySQL assigns from left to right
-        changing["done_at"] = f"CASE WHEN %(done)s THEN {instant} END"
-    again = ", ".join(
+    new_values["attempt"] = "j.attempt"
+    # Assign ``done_at`` last. The other assignments test its old value, and MySQL assigns from left to right.
+    if "done" in given:
+        new_values["done_at"] = f"CASE WHEN %(done)s THEN {now_sql} END"
+    assignments = ", ".join(
         f"{f'{marks}.' * is_mysql}{column} = CASE WHEN {marks}.done_at IS NULL "
         f"THEN {value if is_mysql else f'EXCLUDED.{column}'} ELSE {marks}.{column} END"
-        for column, value in changing.items()
+        for column, value in new_values.items()
     )
     if is_mysql:
-        conflict = f"ON DUPLICATE KEY UPDATE {again}" if overwrite else ""
+        conflict = f"ON DUPLICATE KEY UPDATE {assignments}" if overwrite else ""
     else:
-        conflict = f"ON CONFLICT (job_id, name) DO {f'UPDATE SET {again}' if overwrite else 'NOTHING'}"
+        conflict = f"ON CONFLICT (job_id, name) DO {f'UPDATE SET {assignments}' if overwrite else 'NOTHING'}"
     lock = {"postgresql": "FOR NO KEY UPDATE", "mysql": "FOR UPDATE", "sqlite": ""}[vendor]
     return f"""
         INSERT {"IGNORE" * (is_mysql and not overwrite)} INTO {marks}
-               (job_id, name, begun_at, {", ".join(changing)})
-        SELECT j.id, %(name)s, {begun_at}, {", ".join(changing.values())}
+               (job_id, name, begun_at, {", ".join(new_values)})
+        SELECT j.id, %(name)s, {begun_at}, {", ".join(new_values.values())}
           FROM {Job._meta.db_table} j
-         WHERE {fence.single_job_guard_sql(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
+         WHERE {fence.single_job_guard_sql(now_sql)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
         {lock} {conflict}"""

@@ -37,11 +37,12 @@ from django_backwave.store.settle.settle import complete_atomic_job
 #: The interval between calls of the ``waits`` callback while an atomic job waits for its turn on SQLite.
 WAIT_CALLBACK_SECONDS = 0.1
 
-#: The longest pause between two atomic jobs. It is slightly longer than SQLite's longest sleep between two
-#: tries for its write lock.
+#: The longest pause between two atomic jobs on SQLite, in which other connections can get the write lock.
+#: It is slightly longer than the longest time that SQLite sleeps between two tries for that lock.
 MAX_GAP_SECONDS = 0.12
 
-#: Limits how long a step's mark waits for the job's row, and how long a frozen worker keeps that row locked.
+#: Limits how long a handler's transaction waits for a lock on the job's row. Also makes the server end the
+#: transaction if the worker freezes, so that the row doesn't stay locked.
 SET_TIMEOUTS_SQL = (
     "SELECT set_config('lock_timeout', '10s', true), "
     "set_config('idle_in_transaction_session_timeout', '10s', true)"
@@ -104,7 +105,7 @@ def unwrap_busy_error(error: BaseException) -> BaseException:
 
 
 class CompletionState:
-    """The progress of an atomic job. ``written`` means the fenced UPDATE matched, so COMMIT may succeed."""
+    """Records whether an atomic job's success was written, so that a COMMIT may have made it permanent."""
 
     def __init__(self) -> None:
         self.written = False
@@ -150,13 +151,14 @@ def atomic_step_transaction(
     using: str,
     waits: Callable[[], object],
 ) -> Iterator[None]:
-    """Run a block and ``write``, the fenced write of its step's mark, in one transaction (G19).
+    """Run a step's block and ``write``, which records the step as done, in one transaction (G19).
 
     Raises the same errors as ``atomic_job_transaction``. ``write`` receives the time against which to check
     the lease, or None for the current time.
     """
     with handler_transaction(using, waits, of=job.key):
-        # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
+        # On SQLite, check the lease against the time at which the step began. The transaction blocks the
+        # heartbeat, so the lease may expire meanwhile. That is safe, as it also blocks every other claim.
         began = clock.read(using) if connections[using].vendor == "sqlite" else None
         if not _passes_sqlite_fence(job, worker, using, began):
             raise LeaseGone
@@ -173,7 +175,7 @@ def atomic_step_transaction(
 
 
 def set_row_lock_timeouts(using: str) -> None:
-    """Set timeouts, so that a frozen worker releases its job's row. Call this before locking that row."""
+    """On PostgreSQL, set timeouts so that a frozen worker can't keep a row locked. Call it before locking."""
     if is_postgres(using):
         with connections[using].cursor() as cursor:
             cursor.execute(SET_TIMEOUTS_SQL)
@@ -193,7 +195,8 @@ def handler_transaction(
 ) -> Iterator[None]:
     """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin.
 
-    ``of`` is the attempt after which the transaction is named (see ``attempt_sessions.py``), if any.
+    If ``of`` is given, the database session is labelled with that attempt, so that a sweep can end the
+    session when the lease expires. See ``attempt_sessions.py``.
     """
     with ExitStack() as writer_lock:
         writer_lock.enter_context(_hold_writer_lock(using, waits))
@@ -230,7 +233,7 @@ def _hold_writer_lock(using: str, waits: Callable[[], object]) -> Iterator[None]
 
 
 @contextmanager
-def _begin_read_committed(using: str, of: AttemptKey | None) -> Iterator[None]:
+def _begin_read_committed(using: str, attempt: AttemptKey | None) -> Iterator[None]:
     connection = connections[using]
     with _raise_busy_if_unreachable():
         if not connection.in_atomic_block and not connection.get_autocommit():
@@ -244,8 +247,9 @@ def _begin_read_committed(using: str, of: AttemptKey | None) -> Iterator[None]:
         with _raise_busy_if_unreachable():
             stack.enter_context(atomic_write(using, durable=True))
         if is_postgres(using):
-            # At a stricter isolation level, the job's own heartbeat would always make its completion fail.
-            first = "" if of is None else attempt_sessions.name_transaction_sql(of)
+            # Force READ COMMITTED. The heartbeat updates the job's row while the handler runs, so at a
+            # stricter level, writing the success to that row would always fail with a serialization error.
+            first = "" if attempt is None else attempt_sessions.name_transaction_sql(attempt)
             with _raise_busy_if_unreachable():
                 if not begin_with_command(connection, first, level="READ COMMITTED"):
                     _set_read_committed(using)
@@ -270,7 +274,10 @@ def _set_read_committed(using: str) -> None:
 
 
 def _passes_sqlite_fence(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
-    """On SQLite, check the fence up front. The transaction blocks heartbeats, so the lease may expire."""
+    """Whether the attempt holds its lease at the start of a SQLite transaction. True on other databases.
+
+    SQLite can't check at the end, because the transaction blocks heartbeats, and so the lease may expire.
+    """
     if connections[using].vendor != "sqlite":
         return True
     return fence.held_leases([job.job_id], job.attempt, worker, using=using, now=now).exists()
@@ -288,7 +295,8 @@ def require_transaction_intact(using: str) -> Iterator[None]:
     try:
         yield
     except (Error, connection.Database.Error) as error:  # closing a cursor raises mysqlclient's own error
-        if connection.closed_in_transaction:  # otherwise the handler's failed query would look like an outage
+        # Report a handler that closed the connection. Its failed query would otherwise look like an outage.
+        if connection.closed_in_transaction:
             raise NotAtomic(closed) from error
         raise
     else:

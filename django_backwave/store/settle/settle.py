@@ -71,15 +71,16 @@ def settle(
     verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
     _notify_released_jobs(settlements, verdicts, using=using)
     verdicts = _add_unwritten_verdicts(verdicts, settlements, worker=worker, using=using, now=now)
-    # A write without follow-up skips a job that gained its first child after the claim, and that looks like a
-    # locked row. So retry the LOCKED reports. ``passed_over`` forces follow-up, which ends this recursion.
-    again = [
+    # The engine's fast path skips jobs that have children. A job that gained its first child after the claim
+    # is therefore skipped, and gets the verdict LOCKED. So retry the LOCKED reports once: ``passed_over``
+    # selects the slower path, which handles children, and also ends this recursion.
+    to_retry = [
         each.report._replace(passed_over=True)
         for each in settlements
         if verdicts[each.key] is SettleVerdict.LOCKED
     ]
-    if again and not _may_need_follow_up(settlements):
-        verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
+    if to_retry and not _may_need_follow_up(settlements):
+        verdicts |= settle(to_retry, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts
 
 
@@ -145,8 +146,8 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
 
     A handler that raised ``SlowDown`` (a snooze with ``closes``) closes its gate for some seconds. The gate
     must close before the outcome is written, or the next job would immediately call the same overloaded
-    service. A job that never reached its handler (unroutable, or released before its start) is refunded to
-    its rate limit.
+    service. If a job never reached its handler (unroutable, or released before its start), its start is
+    refunded, so that it doesn't count against the rate limit.
 
     These writes are not fenced, because they are also correct for a stale attempt. If a report is resent, the
     refund is not repeated, but the gate's closed period starts again.
@@ -191,10 +192,11 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
 def _write_with_follow_up(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, SettleVerdict]:
-    """Write the outcomes and their follow-up, and return verdicts for the written ones only.
+    """Write the outcomes with what they trigger, and return verdicts for the written ones only.
 
-    Most batches need no follow-up, and so no outer transaction. The engine then skips jobs with children,
-    because the children would stay blocked. ``with_parents`` makes the engine write those jobs too.
+    An outcome may unblock children, advance a sequence, deliver an event or enqueue a reaction. Most batches
+    trigger nothing, and need no outer transaction. The engine then skips jobs with children, because the
+    children would stay blocked. ``with_parents`` makes the engine write those jobs too.
     """
     if not _may_need_follow_up(settlements):
         return get_engine(using).settle(settlements, worker=worker, using=using, now=now)
@@ -203,7 +205,7 @@ def _write_with_follow_up(
             settlements, with_parents=True, worker=worker, using=using, now=now
         )
         written = [each for each in settlements if each.key in verdicts]
-        # This ignores jobs that have no children, and jobs that will run again.
+        # Pass all written jobs: ``unblock_children`` ignores those without children, and those to be retried.
         unblock_children(
             [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
             succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
@@ -244,11 +246,11 @@ def _resolve_uncertain_commits(
     The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
     open. An attempt that was rolled back gets no verdict here, so the caller writes it as a failure.
     """
-    doubtful = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
-    if not doubtful:
+    in_doubt = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
+    if not in_doubt:
         return {}
-    # A recorded failure is APPLIED: an earlier settle wrote it, and its reply was lost.
-    verdicts = _verdicts_from_history(doubtful, if_succeeded=SettleVerdict.LANDED, worker=worker, using=using)
+    # If the history has a failure, the verdict is APPLIED: an earlier settle wrote it, but lost its reply.
+    verdicts = _verdicts_from_history(in_doubt, if_succeeded=SettleVerdict.LANDED, worker=worker, using=using)
     return {key: verdict for key, verdict in verdicts.items() if verdict is not SettleVerdict.STALE}
 
 
@@ -355,7 +357,8 @@ def _verdicts_from_history(
             Attempt.objects.using(using)
             .filter(job_id__in=job_ids, worker=worker)
             .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
-            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)  # also from a sweep
+            # A sweep also writes the releases that have this message.
+            .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)
             .values_list("job_id", "number", "outcome")
         )
         recorded = {
