@@ -41,7 +41,7 @@ class ActionAdmin(ListOnlyAdmin):
             row.may_link_job = may_view_jobs and row.job_id is not None
 
     def leads_to(self, object_id: str) -> str:
-        """Return the list's URL, because an action has no detail page."""
+        """Return the URL of the action list, because an action has no detail page."""
         return admin_url("action_changelist", site=self.admin_site.name)
 
     @admin.display(description=_("at"))
@@ -51,7 +51,7 @@ class ActionAdmin(ListOnlyAdmin):
 
     @admin.display(description=_("actor"))
     def who(self, action: Action) -> str:
-        """The actor: a user's name and primary key."""
+        """Who performed the action: a user's name and primary key."""
         return str(action.actor)
 
     @admin.display(description=_("action"))

@@ -1,8 +1,9 @@
 """Lazy imports for the modules that only admin requests need.
 
 Every process of a project imports the ModelAdmins and their filters, but most never serve an admin page.
-To keep startup fast, those modules import their other dependencies under ``TYPE_CHECKING``, and use a
-``lazy_module`` at run time. They must not access a lazy module at import time or in ``get_urls()``.
+To keep startup fast, the modules that define these classes import their other dependencies only under
+``TYPE_CHECKING``, and use a ``lazy_module`` at run time. They must not access a lazy module at import time
+or in ``get_urls()``, because every process would then import it after all.
 """
 
 from functools import cache
@@ -19,6 +20,6 @@ class lazy_module:  # noqa: N801 - callers use it like a function
         self._path = f"django_backwave.{path}"
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # copy, inspect and doctest probe for such names
+        if name.startswith("_"):  # copy, inspect and doctest probe for dunder names; don't import for them
             raise AttributeError(name)
         return getattr(_import_cached(self._path), name)

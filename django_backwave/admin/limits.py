@@ -51,21 +51,22 @@ else:
     operations = lazy_module("admin.jobs.operations")
     pending_jobs = lazy_module("store.common.pending_jobs")
 
-#: The number of rows in each table on a limit's page.
+#: The maximum number of jobs, or of waiting tenants, in a table on a limit's page.
 MAX_TABLE_ROWS = 20
 
+#: The column headings for the current state of a limit or tenant.
 _GATE_HEADINGS = (_("Running"), _("Rate"), _("Closed until"), _("Waiting"))
 
 
 class LimitOverrideForm(forms.Form):
-    """Overrides a limit's numbers. An empty field restores the value declared in code."""
+    """Overrides a limit's concurrency and start rate. An empty field restores the value declared in code."""
 
     at_once = StrictIntegerField(label=_("Concurrency"), required=False)
     starts = StrictIntegerField(label=_("Starts"), required=False)
     per = StrictFloatField(label=_("Period in seconds"), required=False)
 
     def clean(self) -> None:
-        """Validate the numbers in the same way as ``operations.set_limit``."""
+        """Validate the concurrency and start rate in the same way as ``operations.set_limit``."""
         at_once, starts, per = map(self.cleaned_data.get, core_limits.LimitNumbers._fields)
         try:
             self.numbers = client_limits.check_numbers(at_once, starts, per, "This limit", fewest=0)
@@ -75,7 +76,7 @@ class LimitOverrideForm(forms.Form):
 
 @admin.register(Limit)
 class LimitAdmin(ReadOnlyAdmin):
-    """Lists limits. Each limit has a detail page, and so does each tenant of a limit with ``each``."""
+    """Lists limits. Each limit has a detail page, and so does each tenant of a per-tenant limit."""
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show all limits."""
@@ -152,10 +153,10 @@ class LimitAdmin(ReadOnlyAdmin):
             for each in lanes
             if key in (rule.key, core_limits.lane_of(rule.key, core_limits.tenant_of(each[0])))
         ]
-        places = limit_reads.held_places(using=using).filter(
+        running = limit_reads.held_places(using=using).filter(
             limit_gates.names_limit_or_lane(key, "gate") if key == rule.key else Q(gate=key)
         )
-        values = (*_gate_cells(gate, places.count()), f"{sum(count for *_names, count in lanes):,}")
+        values = (*_gate_cells(gate, running.count()), f"{sum(count for *_names, count in lanes):,}")
         facts = [
             *zip(_GATE_HEADINGS, values, strict=True),
             (_("Settings"), _describe_source(rows.get(key), rule)),
@@ -167,31 +168,34 @@ class LimitAdmin(ReadOnlyAdmin):
         facts += self._other_limits_row(gate)
         tables = [self._tenants_table(gate, lanes)] if gate.row.each else []
         if request.user.has_perm("django_backwave.view_job"):
-            share = max(1, MAX_TABLE_ROWS // max(1, len(lanes)))
-            heads = (
-                pending_jobs.jobs_in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
+            jobs_per_lane = max(1, MAX_TABLE_ROWS // max(1, len(lanes)))
+            next_ids = (
+                pending_jobs.jobs_in_lane(queue, lane, using).values_list("pk", flat=True)[:jobs_per_lane]
                 for lane, queue, _count in lanes[:MAX_TABLE_ROWS]
             )
             tables += [
                 self._jobs_table(
-                    request, _("Running jobs"), [place.job_id for place in places[:MAX_TABLE_ROWS]], gate.at
+                    request, _("Running jobs"), [place.job_id for place in running[:MAX_TABLE_ROWS]], gate.at
                 ),
                 self._jobs_table(
                     request,
                     _("Next jobs in the longest lanes"),
-                    [pk for ids in heads for pk in ids],
+                    [pk for ids in next_ids for pk in ids],
                     gate.at,
                 ),
             ]
         return {
             "facts": facts,
             "tables": [table for table in tables if table.rows],
-            "doubts": [doubt.text for doubt in limit_names.unused_limit_warnings(key, using)],
+            "doubts": [notice.text for notice in limit_names.unused_limit_warnings(key, using)],
             "is_closed": limit_store.closed_rows(key, gate.at, using=using).exists(),
         }
 
     def _other_limits_row(self, gate: core_limits.Gate) -> list[tuple[Any, Any]]:
-        """Return a row that lists the other limits on the same jobs, since one of them may be blocking."""
+        """Return a table row with the other limits that apply to this limit's jobs, if there are any.
+
+        A job must pass all of its limits, so one of the others may be the reason why it waits.
+        """
         using, name = jobs_database(), core_limits.limit_of(gate.row.key)
         limit_sets = limit_reads.limits_of_jobs(using=using).values()
         names = {each for limits in limit_sets if name in limits for each in limits}
@@ -206,7 +210,11 @@ class LimitAdmin(ReadOnlyAdmin):
         return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
 
     def _tenants_table(self, gate: core_limits.Gate, lanes: list[tuple[str, str, int]]) -> Table:
-        """Return a table of the tenants with the most waiting jobs, plus closed and overridden tenants."""
+        """Return a table of the limit's tenants that need attention.
+
+        These are the tenants with the most waiting jobs, those that ``SlowDown`` has closed, and those whose
+        concurrency or start rate an operator has overridden.
+        """
         using, waiting = jobs_database(), Counter[str]()
         for lane, _queue, count in lanes:
             waiting[core_limits.lane_of(gate.row.key, core_limits.tenant_of(lane))] += count
@@ -253,7 +261,10 @@ class LimitAdmin(ReadOnlyAdmin):
 
 
 def _resolve_tenant_key(request: HttpRequest, limit: str, tenant: str) -> str | None:
-    """Return the key for a tenant name that the user typed, or None if invalid. Shows any warnings."""
+    """Return the Limit row's primary key for a tenant name that the user typed, or None if it is invalid.
+
+    Errors and warnings about the name are shown to the user as admin messages.
+    """
     try:
         key = limit_names.resolve_limit_key(limit, tenant, jobs_database())
         _show_key_warnings(request, key)
@@ -264,16 +275,22 @@ def _resolve_tenant_key(request: HttpRequest, limit: str, tenant: str) -> str | 
 
 
 def _show_key_warnings(request: HttpRequest, key: str) -> None:
-    """Show the warnings about a limit key. Raises InvalidJob for a tenant that no job can have."""
-    doubts = dict(limit_names.override_warnings(key, jobs_database()))
-    if limit_names.IMPOSSIBLE_TENANT in doubts:
-        raise InvalidJob(doubts[limit_names.IMPOSSIBLE_TENANT])
-    for text in doubts.values():
+    """Tell the user why an override of this limit or tenant may have no effect.
+
+    Raises InvalidJob if the tenant's name doesn't fit the limit's ``each`` format, so no job can have it.
+    """
+    notices = dict(limit_names.override_warnings(key, jobs_database()))
+    if limit_names.IMPOSSIBLE_TENANT in notices:
+        raise InvalidJob(notices[limit_names.IMPOSSIBLE_TENANT])
+    for text in notices.values():
         messages.warning(request, text)
 
 
 def _apply_button(request: HttpRequest, key: str, form: LimitOverrideForm) -> bool | None:
-    """Apply the pressed button. Return whether anything changed, or None if the form has errors."""
+    """Reopen, reset or override the limit, depending on which button submitted the form.
+
+    Return whether anything changed, or None if the form has errors.
+    """
     actor, using = operations.actor_of(request), jobs_database()
     if "_open" in request.POST:
         return limit_store.reopen(key, actor=actor, using=using)

@@ -1,4 +1,7 @@
-"""The admin list of unsent messages in sequences. Deleting a message unblocks the ones behind it."""
+"""The admin list of unsent RabbitMQ messages that belong to sequences.
+
+A sequence is sent in order, so deleting a message that can't be sent lets the later ones go out.
+"""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -36,7 +39,7 @@ BODY_PREVIEW_LENGTH = 200
 
 
 class SequenceFilter(TypedFilter):
-    """The messages of one sequence."""
+    """Filters the list to the messages of one sequence."""
 
     title = _("sequence")
     parameter_name = "sequence"
@@ -57,10 +60,11 @@ class OutgoingAdmin(ListOnlyAdmin):
         rows = super().get_queryset(request)
         return rows if request.user.has_perm(VIEW_PAYLOAD) else rows.defer("message")
 
-    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
-        """Page in sending order."""
+    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+        """Page through the messages in the order in which they will be sent."""
         return IndexWalk(
-            descending=False, tracks=(Q(sequence=values["sequence"]) if values["sequence"] else Q(),)
+            descending=False,
+            tracks=(Q(sequence=filter_values["sequence"]) if filter_values["sequence"] else Q(),),
         )
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
@@ -70,11 +74,14 @@ class OutgoingAdmin(ListOnlyAdmin):
             row.readable = request.user.has_perm(VIEW_PAYLOAD)
 
     def leads_to(self, object_id: str) -> str:
-        """Return the list's URL, because a message has no detail page."""
+        """Return the URL of the message list, because a message has no detail page."""
         return admin_url("outgoing_changelist", site=self.admin_site.name)
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Allow deletion by permission, because an unsendable message would block its sequence forever."""
+        """Allow users with the delete permission to delete a message.
+
+        Otherwise a message that can't be sent would block the rest of its sequence forever.
+        """
         return request.user.has_perm("django_backwave.delete_outgoing")
 
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
@@ -85,9 +92,9 @@ class OutgoingAdmin(ListOnlyAdmin):
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
         """Discard the selected messages."""
-        numbers = list(queryset.values_list("pk", flat=True))
+        message_ids = list(queryset.values_list("pk", flat=True))
         sequence_store.discard(
-            numbers, sequences.new_flush_job, actor=operations.actor_of(request), using=jobs_database()
+            message_ids, sequences.new_flush_job, actor=operations.actor_of(request), using=jobs_database()
         )
 
     @admin.display(description=_("sequence"))
@@ -117,5 +124,5 @@ class OutgoingAdmin(ListOnlyAdmin):
         """The error from the last attempt to send the message."""
         if not row.refusal:
             return NO_VALUE
-        words = row.refusal.partition(": ")[2] if row.readable else ""
-        return display.two_lines(display.badge(row.error, "bad"), words)
+        error_text = row.refusal.partition(": ")[2] if row.readable else ""
+        return display.two_lines(display.badge(row.error, "bad"), error_text)

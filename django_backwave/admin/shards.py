@@ -1,6 +1,7 @@
 """One admin site for each shard, and for each other database with an outbox or inbox.
 
-The database is part of the URL, not of the session, so a second browser tab can't act on the wrong one.
+The database is chosen by the URL. If it were stored in the session, switching databases in one browser tab
+would make the other tabs act on the wrong database.
 """
 
 from collections.abc import Iterator
@@ -41,7 +42,7 @@ def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
 
 
 class DatabaseSite(admin.AdminSite):
-    """A copy of the main site's BackWave pages for one database. It uses the main site's login."""
+    """An admin site that shows BackWave's pages for one database. It uses the main admin site's login."""
 
     def __init__(self, main: admin.AdminSite, alias: str) -> None:
         super().__init__(databases.site_name(main, alias))
@@ -50,9 +51,9 @@ class DatabaseSite(admin.AdminSite):
         self.empty_value_display = main.empty_value_display
         for name in ("_actions", "_global_actions"):  # actions that the project disabled stay disabled
             setattr(self, name, getattr(main, name))
-        for model, page in main._registry.items():
+        for model, model_admin in main._registry.items():
             if model._meta.app_label == _APP_LABEL and databases.has_page(alias, str(model._meta.model_name)):
-                self._registry[model] = copy(page)
+                self._registry[model] = copy(model_admin)
                 self._registry[model].admin_site = self
 
     def check(self, app_configs: Any) -> list[Any]:
@@ -77,7 +78,7 @@ class DatabaseSite(admin.AdminSite):
         }
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
-        """Wrap a view: the main site checks access, then the view and its template use this database."""
+        """Wrap a view so that the main site checks access, and the view queries this site's database."""
 
         @wraps(view)
         def on_database(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
@@ -97,12 +98,13 @@ class DatabaseSite(admin.AdminSite):
             path("", self.admin_view(self._index_view), name="index"),
             re_path(rf"^(?P<app_label>{_APP_LABEL})/$", self.admin_view(self.app_index), name="app_list"),
             *(
-                path(f"{_APP_LABEL}/{model._meta.model_name}/", include(page.urls))
-                for model, page in self._registry.items()
+                path(f"{_APP_LABEL}/{model._meta.model_name}/", include(model_admin.urls))
+                for model, model_admin in self._registry.items()
             ),
             re_path(rf"^(?P<url>{_APP_LABEL}(?:/.*)?)$", self.admin_view(self.catch_all_view)),
             re_path(r"(?P<rest>[\s\S]*)", self._redirect_to_main_site),
-            # Never reached, but a project's or a theme's templates may reverse any of these names.
+            # The catch-all above matches first. These patterns are here only so that the templates of a
+            # project or a theme can reverse the main site's URL names.
             *self.backwave_main.get_urls(),
         ]
 
@@ -119,7 +121,10 @@ class DatabaseSite(admin.AdminSite):
         return HttpResponseRedirect(f"{url}?{query}" if query else url, preserve_request=True)
 
     def _render_on_database(self, response: Any) -> Any:
-        """Make template rendering and streaming, which Django does after the view, use this database too."""
+        """Make the response's template or stream query this site's database.
+
+        Django would evaluate both after the view has returned, when that database is no longer selected.
+        """
         if isinstance(response, SimpleTemplateResponse):
             response.render()
         elif response.streaming and not response.is_async:

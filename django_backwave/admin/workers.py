@@ -1,4 +1,4 @@
-"""The list of live and silent workers."""
+"""The admin list of workers, including silent ones, which have stopped sending heartbeats."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -49,16 +49,16 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Make every field read-only."""
         return self.fields
 
-    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
+    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
         """Page along the index on ``seen_at``."""
         return IndexWalk(key="seen_at")
 
-    def walk_labels(self, walk: IndexWalk) -> tuple[str, str]:
-        """Return labels for the page links that match the order by ``seen_at``."""
+    def walk_labels(self, plan: IndexWalk) -> tuple[str, str]:
+        """Return the labels of the previous-page and next-page links, for a list sorted by last seen time."""
         return _("Seen later"), _("Seen earlier")
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Return the worker with ``read_at`` set, which the columns need."""
+        """Return the worker, with the database's current time in ``read_at`` for showing relative times."""
         worker = super().get_object(request, object_id, from_field)
         if worker is not None:
             self.prepare(request, [worker])
@@ -71,7 +71,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
-        """Whether the worker is alive or silent, and when it was last seen."""
+        """Whether the worker has been seen recently ("alive") or not ("silent"), and when it was."""
         alive = seconds_between(worker.seen_at, worker.read_at) < lookups.MAX_SILENCE_SECONDS
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
         return display.two_lines(state, display.relative_time(worker.seen_at, worker.read_at))

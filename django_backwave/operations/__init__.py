@@ -1,4 +1,4 @@
-"""The admin's operations as functions.
+"""Functions that do from code what operators do in the admin: cancel, requeue, pause, set limits and more.
 
 Each function takes ``actor`` and ``using``. ``actor`` names who requested the change, for the Action record.
 Without an actor, only discards, reschedules, pauses and changes of limits are recorded. ``using`` is the
@@ -9,8 +9,8 @@ functions commit once per batch of 1,000 jobs. With shards, the functions that t
 and raise ForeignTransaction if a transaction is open only on another database. The other functions need
 ``using`` or ``on_shard``.
 
-The functions are in ``by_id.py``, ``bulk.py``, ``pauses.py`` and ``limit_overrides.py``. They check their
-input with the other files here, and write through ``store/operate/``.
+The functions are in ``by_id.py``, ``bulk.py``, ``pauses.py`` and ``limit_overrides.py``. The other modules
+of this package validate their input, and ``store/operate/`` writes the changes to the database.
 """
 
 # ruff: noqa: E402 - `Matched` must be defined here, where pickles look for it, before `bulk.py` imports it.
@@ -35,9 +35,10 @@ from django_backwave.core.actions import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Matched:
-    """The number of jobs with each result, of all that matched a filter.
+    """The result of a ``*_matching`` operation. ``counts`` has the number of jobs with each result.
 
-    If ``slices`` stopped the operation early, ``before`` is the id to continue from. Otherwise it is None.
+    If the call stopped early because of its ``slices`` argument, pass ``before`` to the next call to
+    continue. If all matching jobs were processed, ``before`` is None.
     """
 
     counts: Mapping[Enum, int]

@@ -64,12 +64,12 @@ def cancel_matching(
     where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
     using = placement.database_for_operation(using, "cancel_matching()")
     only: bulk.IdFilter = partial(conditions.filter_ids_by_lane, lane, using=using) if lane else list
-    step = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
+    run_batch = partial(bulk.cancel_step, where, only=only, actor=actor, using=using)
     for each in conditions.parse_states(state) & TERMINAL:
         _warn_about_state(
             each, "a job that has ended can't be cancelled; discard_matching() closes dead ones"
         )
-    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
+    return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
 
 
 def requeue_matching(
@@ -118,7 +118,7 @@ def requeue_matching(
 
     where = conditions.build_condition(queue, name, state, enqueued_before, tag, lane, error)
     using = placement.database_for_operation(using, "requeue_matching()")
-    step = partial(
+    run_batch = partial(
         bulk.requeue_step,
         where,
         state=_single_state(state),
@@ -129,7 +129,7 @@ def requeue_matching(
     )
     for each in conditions.parse_states(state) - REQUEUEABLE:
         _warn_about_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
-    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
+    return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
 
 
 def discard_matching(
@@ -183,19 +183,20 @@ def discard_matching(
         )
     using = placement.database_for_operation(using, "discard_matching()")
     note, done = check_note(note), check_done(done)
-    step = partial(
+    run_batch = partial(
         bulk.discard_step, where, state=_single_state(state), note=note, done=done, actor=actor, using=using
     )
-    return _warn_if_misspelt(_run_batches(step, before, slices), using, queue, name)
+    return _warn_if_misspelt(_run_batches(run_batch, before, slices), using, queue, name)
 
 
-def _run_batches(step: Callable[..., BatchResult], before: UUID | None, slices: int | None) -> Matched:
+def _run_batches(run_batch: Callable[..., BatchResult], before: UUID | None, slices: int | None) -> Matched:
     counts: Counter[Enum] = Counter()
-    if slices is not None and slices < 1:  # returning ``before=None`` would wrongly mean "finished"
+    # No batch may run. Return the highest possible id to continue from, because None would mean "finished".
+    if slices is not None and slices < 1:
         return Matched(counts=counts, before=before or UUID(int=2**128 - 1))
     done = 0
     while slices is None or done < slices:
-        batch = step(before=before)
+        batch = run_batch(before=before)
         counts += Counter(batch.results.values())
         before = batch.before
         done += 1
@@ -205,7 +206,7 @@ def _run_batches(step: Callable[..., BatchResult], before: UUID | None, slices: 
 
 
 def _single_state(state: object) -> JobState | None:
-    """Return the state if only one is given, so that the others need not be searched."""
+    """Return the state if the filter is a single JobState, so that only jobs in that state are searched."""
     return state if isinstance(state, JobState) else None
 
 
@@ -219,7 +220,11 @@ def _warn_if_misspelt(matched: Matched, using: str, queue: str | None, name: str
 
 
 def _warn_about_state(state: JobState, advice: str) -> None:
-    """Warn that the operation never applies to this state. Suggesting a similar state could be dangerous."""
+    """Log a warning that the operation never applies to jobs in this state.
+
+    Unlike the warning about a misspelt queue, it suggests no similar name: a caller who followed such a
+    suggestion could change the wrong jobs.
+    """
     from django_backwave.operations import names
 
     names.warn_if_unknown(TypedName(state.name, False), "state", advice)

@@ -33,7 +33,7 @@ from django_backwave.store.database.transactions import take_sqlite_write_lock
 def cancel(
     job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
 ) -> ResultsById[CancelResult]:
-    """Cancel jobs (G8), and return the result for each one that exists.
+    """Cancel jobs (guarantee G8), and return the result for each one that exists.
 
     A job that waits never runs. The handler of a running job is asked to stop.
 
@@ -115,7 +115,7 @@ def run_again(
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
     A copy keeps the job's parents, and a ``run_after`` that is still to come, but not its expiry or its
-    steps. The key's window starts again, and ``task_enqueued`` is not sent.
+    steps. The key's ``unique_for`` period starts again, and ``task_enqueued`` is not sent.
 
     If a parent and its child are both given, the child's copy waits for the parent's copy. A pruned or
     cancelled parent doesn't block a copy, but reading a pruned parent raises ParentPruned.
@@ -233,7 +233,8 @@ def _run_in_each_shard[Result](
         take_sqlite_write_lock(using)
         return ResultsById(operation(ids, using=using))
     found = placement.group_by_database(ids)
-    # The caller can't tell from the ids which shards need a transaction.
+    # Raise ForeignTransaction if the caller has a transaction open, but not on these shards. The ids don't
+    # show their shards, so the caller could wrongly expect a rollback to undo the change.
     cross_shard.refuse_foreign_transactions(found)
     return ResultsById(
         item for alias, shard_ids in found.items() for item in operation(shard_ids, using=alias).items()

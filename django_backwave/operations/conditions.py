@@ -66,7 +66,11 @@ def build_condition(
 
 
 def filter_ids_by_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
-    """Filter job ids by lane. Jobs without a lane yet, such as children, stay if they would get this one."""
+    """Return the ids of the jobs that belong to this lane, or to any lane of this limit.
+
+    Jobs that already have a lane are kept, because the caller's query has checked it. For jobs without one
+    yet, such as children that wait for a parent, the lane is computed from their arguments.
+    """
     from django_backwave.models import Job
 
     routes, laneless = (

@@ -22,15 +22,16 @@ logger = get_logger("names")
 #: How many of a limit's lanes are checked to decide whether the limit is still in use.
 MAX_CHECKED_LANES = 20
 
-#: The warning code for a tenant that no job can have. The admin rejects such a tenant, but ``set_limit()``
-#: only warns, because 0.2.0 accepted it.
+#: The warning code for a tenant name that doesn't fit the limit's ``each`` format, so that no job can have
+#: it. The admin rejects such a name. ``set_limit()`` only warns, to stay compatible with release 0.2.0.
 IMPOSSIBLE_TENANT = "impossible_tenant"
 
 
 def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
-    """Return the key of a limit's or a tenant's row. Either argument may be a pasted lane.
+    """Return the primary key of the Limit row for the limit named ``typed``, or for its tenant ``each``.
 
-    Creates the row of a limit that no worker has seen yet. Raises InvalidJob.
+    Either argument may be a whole lane name, "limit/tenant", as copied from the admin. If no worker has
+    stored the limit yet, its row is created. Raises InvalidJob for an unknown limit or an invalid tenant.
     """
     discovery.discover_if_possible()
     code, stored = (
@@ -41,7 +42,8 @@ def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
         typed, each = limit_of(clean_input(typed)), clean_input(typed)
     name, known, nearest = read_name(as_plain_string(typed), {*code, *stored})
     if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting_lanes(using=using)):
-        # Jobs wait under this limit, but it was removed from the code before any worker saw it.
+        # Jobs wait under this limit, but it was removed from the code before any worker stored its row.
+        # Accept the name anyway, with an empty rule, so that an operator can still override the limit.
         code[name], known = LimitRule(False, LimitNumbers()), True
     if not known:
         raise InvalidJob(
@@ -58,7 +60,8 @@ def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
 def _unknown_limit_advice(name: str, nearest: str | None, known: Collection[str]) -> str:
     if (task := registry.resolve(name)) and limits.for_task(task):
         return f"That job has: {_quote_names(each.name or '' for each in limits.for_task(task))}."
-    if nearest and not task:  # for a job's name, the closest match could be another job's limit
+    # If the user typed a job's name, suggest nothing: the closest match could be another job's limit.
+    if nearest and not task:
         return f"Did you mean {nearest!r}?"
     return (
         "The admin's page Limits lists them." if known and not task else "Give a job limit=Limit(...) first."
@@ -70,7 +73,10 @@ def _quote_names(names: Iterable[str]) -> str:
 
 
 def _clean_tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
-    """Strip what pasting adds to a tenant's name, unless a tenant with jobs has exactly that spelling."""
+    """Remove pasted quotes, spaces and a leading "limit/" from a tenant's name.
+
+    The name is left as it was typed if jobs exist for a tenant with exactly that spelling.
+    """
     typed = check_short_string(typed, "each", LANE_LENGTH, "Name the tenant as the limit's each= does.")
     text = clean_input(typed)
     if "/" in text and limit_of(text) in names:
@@ -81,16 +87,19 @@ def _clean_tenant(name: str, typed: str, names: Collection[str], using: str) -> 
 
 
 class OverrideNotice(NamedTuple):
-    """A reason why an override may affect no job. ``action`` is the ``action=`` value of its log line."""
+    """A warning that an override of a limit may affect no job.
+
+    ``action`` is the warning's code, which is logged as ``action=...``.
+    """
 
     action: str
     text: str
 
 
-def log_warnings(key: str, found: Iterable[OverrideNotice]) -> None:
-    """Log the warnings about a limit key."""
-    for doubt in found:
-        logger.warning("action=%s limit=%s: %s", doubt.action, key, doubt.text)
+def log_warnings(key: str, notices: Iterable[OverrideNotice]) -> None:
+    """Log each warning about the limit or tenant that ``key`` names."""
+    for notice in notices:
+        logger.warning("action=%s limit=%s: %s", notice.action, key, notice.text)
 
 
 def override_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
@@ -106,7 +115,10 @@ def override_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
 
 
 def unused_limit_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
-    """Yield a warning if no job uses the key's limit any more, even if old lanes still have its name."""
+    """Yield a warning if this limit no longer applies to any job.
+
+    That can be so even while jobs wait in lanes named after the limit, if other limits now control them.
+    """
     discovery.discover_if_possible()
     name, code, by_job = (
         limit_of(key),
@@ -126,7 +138,7 @@ def unused_limit_warnings(key: str, using: str) -> Iterator[OverrideNotice]:
 
 
 def _unknown_tenant_warning(name: str, tenant: str, using: str) -> OverrideNotice:
-    """Return the warning about a tenant without jobs."""
+    """Return the warning for a tenant that has no jobs: either its name is impossible, or it is just idle."""
     formats = sorted(
         {
             each.each

@@ -1,4 +1,4 @@
-"""The operations on limits: set, reset and open."""
+"""The operations on limits: override a limit, remove the override, and reopen a limit after ``SlowDown``."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def set_limit(
     actor: str = "",
     using: str | None = None,
 ) -> bool:
-    """Override the numbers of a limit or one tenant, also across deploys. Return whether anything changed.
+    """Override the concurrency or start rate of a limit or of one tenant. Return whether anything changed.
 
-    A number that is left out stays as it is.
+    The override stays in effect across deploys. A number that is left out stays as it is.
 
     Args:
         name: The limit's name.

@@ -1,4 +1,7 @@
-"""Cleans a queue or job name that an operator typed. Importing this module doesn't need the models."""
+"""Cleans a queue or job name that an operator typed.
+
+This is separate from ``names.py`` so that it can be imported before Django has loaded the models.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from django_backwave.core.user_input import TypedName, as_plain_string, read_nam
 def clean_and_check_name(
     kind: str, typed: str, using: str, read: Callable[..., TypedName] = read_name
 ) -> str:
-    """Return a queue or job name cleaned, and log a warning if it is unknown."""
+    """Remove pasted quotes and spaces from a queue or job name, and log a warning if it is unknown."""
     from django_backwave.operations import names
 
     known = names.known_queues(using) if kind == "queue" else names.known_names(using)

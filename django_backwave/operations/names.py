@@ -9,7 +9,8 @@ from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
 
-#: The maximum number of (queue, priority) pairs to read. MySQL aborts a recursive query at 1,000 steps.
+#: The maximum number of (queue, priority) pairs to read when listing the queues with ready jobs. They are
+#: read by a recursive query with one step per pair, and MySQL aborts such a query at 1,000 steps.
 MAX_QUEUE_PRIORITY_PAIRS = 900
 
 

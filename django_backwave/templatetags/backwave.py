@@ -1,4 +1,4 @@
-"""``{% backwave_overview %}`` for operators, and ``{% backwave_progress %}`` for the application's users."""
+"""The tags ``{% backwave_overview %}``, for operators, and ``{% backwave_progress %}``, for end users."""
 
 from uuid import UUID
 
@@ -24,7 +24,10 @@ def backwave_overview(context: template.RequestContext) -> str:
 
 @register.simple_tag(takes_context=True)
 def backwave_progress(context: template.Context, job: object, *, reload: bool = False) -> str:
-    """Render a live progress bar for a result, handle or id. ``reload`` reloads the page at the end."""
+    """Render a self-updating progress bar for a job, given as a JobResult, a JobHandle or an id.
+
+    If ``reload`` is true, the browser reloads the page when the job ends.
+    """
     if job is None or job == "":
         return ""
     try:

@@ -13,7 +13,7 @@ register = template.Library()
 
 @register.simple_tag(takes_context=True)
 def with_links(context: template.RequestContext, text: str, reason: Reason) -> SafeString:
-    """Render a reason's text, with a link for each job that it names and that still exists."""
+    """Render a ``why()`` message, with each job id in it as a link, if that job still exists."""
     # Imported here, because Django also loads this module in projects without the admin.
     from django_backwave.admin.common.display import localize_timestamps
     from django_backwave.admin.common.links import admin_url, link_or_text

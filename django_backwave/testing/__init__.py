@@ -1,7 +1,10 @@
 """Helpers for your own tests: run jobs in the test itself, look at what is enqueued, move the clock.
 
 Production code never imports this package. Its names are loaded lazily, because pytest imports the plugin in
-this package before the settings are read. Importing it also turns likely mistakes into Python warnings.
+this package before Django's settings are read.
+
+Importing the package sets ``mistakes.in_tests``, so that BackWave reports a likely misuse of its API as a
+Python warning, which test runners show.
 """
 
 from __future__ import annotations
@@ -60,10 +63,10 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """List the public names once Django has loaded the models, which most of them import.
+    """List the public helpers, but only once BackWave's models are loaded, because most helpers import them.
 
-    ``help()`` and tools such as freezegun fetch every listed name. They would fail in a project without this
-    app, where pytest still imports this package for its plugin.
+    ``help()`` and tools such as freezegun fetch every listed name. That would fail in a project that doesn't
+    have this app in INSTALLED_APPS, where pytest still imports this package for its plugin.
     """
     loadable = __all__ if "django_backwave.models" in sys.modules else []
     return [*loadable, *(name for name in globals() if name.startswith("__"))]

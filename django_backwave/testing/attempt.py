@@ -21,7 +21,8 @@ from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import AttemptSteps, Deadline, ResolvedHandler, WorkerHost
 
-#: While the virtual clock moves, a lease is renewed each time this fraction of it has passed.
+#: When a handler advances the virtual clock, a heartbeat is simulated each time this fraction of the lease's
+#: duration has passed.
 HEARTBEAT_LEASE_FRACTION = 0.5
 
 
@@ -34,7 +35,8 @@ class InlineAttempt(Execution):
     def __init__(
         self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object], replays: bool
     ) -> None:
-        # A frozen clock keeps the switch from expiring the lease. Simulated heartbeats report a lost lease.
+        # Give the StopSwitch a clock that stands still, so that it never reports the lease as expired. In a
+        # test, only the simulated heartbeats can find that the lease is lost.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
         host = WorkerHost(worker, using, around=hooks.around_hooks())
         super().__init__(
@@ -43,7 +45,7 @@ class InlineAttempt(Execution):
         self._replays = replays
         self._began_at: datetime | None = None
         self._heartbeat_times: list[datetime] = []
-        self.caught: list[BaseException] = []  # the errors of steps whose StepFailed the handler has caught
+        self.caught: list[BaseException] = []  # errors of failed steps that the handler caught as StepFailed
 
     def watch_virtual_clock(self) -> AbstractContextManager[None]:
         """Return a context in which each move of the virtual clock, if any, triggers heartbeats."""
@@ -51,8 +53,12 @@ class InlineAttempt(Execution):
         return nullcontext() if virtual is None else virtual.watched(self._simulate_heartbeats)
 
     def final_report(self, report: Report) -> Report:
-        """Return the report that a worker would make. Call it after rolling back any open transaction."""
-        # Repeat the renewals, because a rollback undoes those that were made inside the transaction.
+        """Return the handler's report, or a timeout report if the handler ran too long by the virtual clock.
+
+        Call this after rolling back any transaction that the handler left open.
+        """
+        # Renew the lease again for each simulated heartbeat. The heartbeats used the handler's connection,
+        # so a rollback of the handler's transaction has undone them.
         for at in self._heartbeat_times:
             self._renew_lease(at)
         if report.settled or not self._is_past_deadline(TIMEOUT_GRACE):
@@ -69,11 +75,11 @@ class InlineAttempt(Execution):
         return 0.0
 
     def now(self) -> datetime:
-        """Return the virtual time, if any, without a database query, which a coroutine could not make."""
+        """Return the current time. A virtual clock is read without a query, so async code can call this."""
         return super().now() if clock.current() is None else store_clock.read(self.using)
 
     def set_step_timeout(self, seconds: float | None) -> None:
-        """Set a step's deadline by the virtual clock."""
+        """Set the current step's deadline, ``seconds`` from now on the virtual clock. None removes it."""
         if not self.switch.was_requested(StopReason.TIMEOUT):
             now = (self.started_at or 0.0) + self._elapsed_seconds()
             self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)
@@ -105,12 +111,12 @@ class InlineAttempt(Execution):
         self._began_at = None if virtual is None else virtual.utc_now(self.using)
         super()._mark_started()
 
-    # Virtual time.
+    # Heartbeats and elapsed time under the virtual clock.
 
     def _simulate_heartbeats(self, before: datetime, now: datetime) -> None:
-        step = timedelta(seconds=self._lease_seconds * HEARTBEAT_LEASE_FRACTION)
+        interval = timedelta(seconds=self._lease_seconds * HEARTBEAT_LEASE_FRACTION)
         while before < now:
-            before = min(before + step, now)
+            before = min(before + interval, now)
             self._heartbeat_times.append(before)
             self._request_stop_if_needed(self._renew_lease(before))
 

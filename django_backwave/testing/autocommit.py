@@ -1,12 +1,13 @@
 """Emulates autocommit mode for handlers that run inside a test's transaction.
 
-A TestCase wraps each test in a transaction, but in a worker a handler starts outside any transaction. There,
-its writes survive a later failure, an error affects only one statement, and its outermost ``atomic()`` can be
-durable and runs on-commit callbacks. One savepoint around the handler would get most of this wrong. So the
-connection pretends to be in autocommit mode, and uses savepoints for transactions.
+A TestCase wraps each test in a transaction, but in a worker a handler starts outside any transaction. In a
+worker, the handler's writes survive a later failure, and a database error affects only one statement. Its
+outermost ``atomic()`` can be durable, and runs on-commit callbacks. One savepoint around the handler would
+get most of this wrong. So the connection pretends to be in autocommit mode, and each transaction that the
+handler opens becomes a savepoint.
 
-Two differences remain. ``close()`` does nothing. And on SQLite, a foreign key that is violated outside
-``atomic()`` is reported only at the end of the test.
+Two differences from a worker remain. The connection's ``close()`` does nothing. And on SQLite, a foreign key
+that is violated outside ``atomic()`` is reported only at the end of the test.
 """
 
 import re
@@ -37,7 +38,7 @@ _AUTOCOMMIT_ATTRIBUTES: dict[str, Callable[[], Any]] = {
     "savepoint_ids": list,
 }
 
-#: One name is enough, because these savepoints are never nested.
+#: The savepoint that stands in for a handler's transaction. They are never nested, so one name is enough.
 _SAVEPOINT_NAME = "backwave_testing"
 
 _RAW_TRANSACTION_SQL = re.compile(
@@ -65,7 +66,8 @@ def roll_back_open_transactions() -> None:
         if connection.connection is None:
             continue
         if not left_open:
-            # Django doesn't know of a raw BEGIN. Its own rollback() would count as a query of the test.
+            # The handler may have sent BEGIN as raw SQL, which Django doesn't track, so roll back anyway.
+            # Bypass Django's rollback(), which assertNumQueries would count as a query.
             with suppress(connection.Database.Error):
                 (
                     connection._rollback
@@ -91,6 +93,7 @@ class _AutocommitEmulator:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+        # On PostgreSQL, a failed statement aborts the whole transaction, so each needs its own savepoint.
         # On other databases, a failed statement rolls back only itself.
         self._errors_abort = connection.vendor == "postgresql"
         self._in_savepoint = False
@@ -117,7 +120,7 @@ class _AutocommitEmulator:
                 self._rollback()
             finally:
                 for name in methods:
-                    delattr(connection, name)  # the class has the real ones
+                    delattr(connection, name)  # removing the instance attribute restores the class's method
                 _set_attributes(connection, kept)
 
     # Replacements for the connection's own methods.
@@ -131,8 +134,8 @@ class _AutocommitEmulator:
         if not self._in_savepoint:
             return
         if self._connection.features.can_defer_constraint_checks:
-            # A real COMMIT checks constraints. On PostgreSQL, this call also defers them again after an
-            # atomic job has made them immediate.
+            # A real COMMIT checks deferred constraints, but releasing a savepoint doesn't, so check them now.
+            # On PostgreSQL, this call also defers them again after an atomic job has made them immediate.
             self._connection.check_constraints()
         self._execute_raw(f"RELEASE SAVEPOINT {_SAVEPOINT_NAME}")
         self._in_savepoint = False
@@ -156,16 +159,19 @@ class _AutocommitEmulator:
         self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
-            return None  # atomic jobs send this, but an open transaction can't change its isolation level
+            # Atomic jobs set the isolation level, which the test's open transaction can't change. Skip it.
+            return None
         if isinstance(sql, str) and (raw := _RAW_TRANSACTION_SQL.fullmatch(sql)):
             if raw[1]:
                 return self._begin()
             return self._commit() if raw[2] else self._rollback()
+        # Skip BackWave's timeout and planner settings. They last until the real transaction ends, so here
+        # they would stay in effect for the rest of the test.
         if sql == SET_TIMEOUTS_SQL:
-            return None  # these settings, like the prefix removed below, would last until the test ends
+            return None
         sql = sql.removeprefix(DISABLE_SEQSCAN_SQL) if isinstance(sql, str) else sql
         if not self._connection.autocommit:
-            self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
+            self._begin()  # with autocommit off, the first statement after a commit begins a transaction
         elif self._errors_abort and not self._in_savepoint:
             reads = isinstance(sql, str) and sql.startswith("SELECT ")
             return self._execute_in_savepoint(lambda: execute(sql, params, many, context), reads=reads)
@@ -187,7 +193,7 @@ class _AutocommitEmulator:
         return answer
 
     def _execute_raw(self, sql: str) -> None:
-        """Send a statement that neither query counts nor other wrappers see."""
+        """Run SQL on the driver's cursor, so that assertNumQueries and execute wrappers don't see it."""
         with closing(self._connection.connection.cursor()) as cursor:
             cursor.execute(sql)
 

@@ -50,12 +50,13 @@ from django_backwave.worker.running.threads import open_usable_aliases
 from django_backwave.worker.runtime import new_name
 from django_backwave.worker.startup_context import StartupContext
 
-#: The maximum number of attempts in a call without ``limit``. It stops jobs that enqueue jobs forever.
+#: The maximum number of attempts in a ``run_jobs()`` call that has no ``limit``. It keeps a test from
+#: hanging when jobs enqueue each other forever.
 DEFAULT_ATTEMPT_LIMIT = 500
 
 
 class _InlineReporter(Reporter):
-    """A reporter without a thread: ``flush`` sends the log lines and signals in the test's thread."""
+    """Emits a worker's log lines and Django signals in the test's thread, when ``flush`` is called."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -86,7 +87,7 @@ class _InlineSignalSender(SignalSender):
 
 
 class RunJobsLoop:
-    """Runs jobs one by one. Several databases take turns, and share the clock."""
+    """The loop of ``run_jobs()``. It runs one job at a time, taking a job from each database in turn."""
 
     def __init__(
         self,
@@ -107,7 +108,7 @@ class RunJobsLoop:
         )
 
     def run(self) -> list[Run]:
-        """Run until nothing more is due, or the limit or the end is reached."""
+        """Run jobs until none is due, the attempt limit is reached, or the clock reaches the end time."""
         self._sweep()
         while self._limit is None or len(self._runs) < self._limit:
             if not (self._run_one() or self._advance_to_next_due()):
@@ -130,7 +131,10 @@ class RunJobsLoop:
         return False
 
     def _advance_to_next_due(self) -> bool:
-        """Advance the clock to the next due time, or to the end. Return False if the clock can't advance."""
+        """Advance the virtual clock to when the next job is due, but not past ``run_jobs(until=...)``.
+
+        Return False if there is no ``until``, or if the clock has already reached it.
+        """
         virtual = clock.current()
         if self._end is None or virtual is None:
             return False
@@ -138,7 +142,8 @@ class RunJobsLoop:
         if now >= self._end:
             return False
         step = self._end if seconds == math.inf else min(self._end, now + timedelta(seconds=seconds))
-        # A job that replaces an older generation may not be READY yet, but a sweep frees it at its due time.
+        # A job that will replace an older job with the same key may still be WAITING, and so is missing from
+        # ``seconds``. Stop the clock at its due time too, so that the sweep below can make it READY.
         replacements = (next_replacement_due(now, using=each.using) for each in self._workers)
         virtual.move_to(min([step, *filter(None, replacements)]))
         self._sweep()
@@ -151,7 +156,7 @@ class RunJobsLoop:
 
 
 class _InlineWorker:
-    """Serves one database, with the same functions of the store that a worker calls."""
+    """Claims and runs the jobs of one database, with the same database operations as a real worker."""
 
     def __init__(
         self,
@@ -185,9 +190,11 @@ class _InlineWorker:
             random=float,
             monotonic=float,
         )
-        self.due_in = math.inf  # seconds until the next job, once none is due
-        self._opens_in = math.inf  # seconds until a lane opens
-        self._last_lane_turn: dict[str, int] = {}  # per queue, the run count when its lanes last had a turn
+        self.due_in = math.inf  # seconds until the next job that is not due yet can start
+        self._opens_in = math.inf  # seconds until a limit lets its next waiting job start
+        # For each queue, how many attempts had run when a job was last claimed from its lanes. The queue
+        # with the lowest number goes next, so that the queues take turns.
+        self._last_lane_turn: dict[str, int] = {}
 
     def serving(self) -> AbstractContextManager[None]:
         """Make this worker's shard the current one, as in a real worker process."""
@@ -202,7 +209,7 @@ class _InlineWorker:
     # Choosing the next job.
 
     def next_job(self) -> Claimed | None:
-        """Claim a job that is due."""
+        """Claim and return a job that is due, or return None if there is none."""
         while True:
             paused = read_pauses(names_of=discovery.name_and_aliases, using=self.using)
             due = self._scan_due_queues(paused)
@@ -247,7 +254,7 @@ class _InlineWorker:
                 if claimed.jobs:
                     self._last_lane_turn[queue] = len(self._runs)
                     return claimed.jobs[0]
-                # Add a microsecond, because the clock rounds to microseconds.
+                # Add a microsecond, so that rounding can't stop the clock just before the job may start.
                 self._opens_in, more = min(self._opens_in, claimed.again_in + 1e-6), claimed.more
         return None
 
@@ -261,7 +268,10 @@ class _InlineWorker:
         )
 
     def _unblock_waiting_jobs(self) -> bool:
-        """Sweep latches, events and sequences as a worker does, and return whether anything changed."""
+        """Free jobs whose parents have ended, whose event has arrived, or that are next in their sequence.
+
+        A real worker does this periodically. Return whether anything changed.
+        """
         return any(any(each.sweep(using=self.using, now=self._now)) for each in self._sweepers)
 
     def sweep(self) -> None:
@@ -275,10 +285,13 @@ class _InlineWorker:
             if BATCH_SIZE not in (len(leases), len(expired)):
                 return
 
-    # One attempt.
+    # Running one attempt.
 
     def attempt(self, job: Claimed) -> tuple[Run, Outcome, list[BaseException]]:
-        """Run and settle a job. Return the run, its outcome, and the steps' errors that were caught."""
+        """Run one attempt of a job, and write its outcome to the database.
+
+        Return the Run, the outcome that the attempt reported, and the step errors that the handler caught.
+        """
         attempt = InlineAttempt(
             job, self._name, using=self.using, began=self._reporter.report_started, replays=self._replay
         )
@@ -289,7 +302,7 @@ class _InlineWorker:
         roll_back_open_transactions()
         report = attempt.final_report(report)
         verdict = SettleVerdict.APPLIED if report.settled else self._settle(report)
-        error = attempt.error  # the reporter clears it
+        error = attempt.error  # keep a reference, because reporting the attempt below clears this attribute
         attempt.end_log(verdict)
         if conf.log_storage_mode() != "off" and log.size and not log.is_dropped:
             logs.write([log.row()], using=self.using)
@@ -331,7 +344,11 @@ class _InlineWorker:
 
 
 def _base_context() -> contextvars.Context:
-    """Return a context for handlers that shares only the test's caches and task backends."""
+    """Return the contextvars context that handlers start from.
+
+    As in a worker, handlers don't inherit the test's context variables. They share only its open caches and
+    task backends, so that the test can inspect these afterwards.
+    """
 
     def share() -> None:
         for handler, alias, shared in held:
@@ -351,7 +368,7 @@ def _run_async(attempt: InlineAttempt) -> Report:
     async def run() -> Report:
         nonlocal warning
         loop = asyncio.get_running_loop()
-        token = own.set(True)  # for the handler's task, and all that inherit its context
+        token = own.set(True)  # marks the handler's task and any that it starts, to find unfinished ones
         task = loop.create_task(attempt.arun())
         own.reset(token)
         attempt.interrupt = partial(loop.call_soon_threadsafe, task.cancel)

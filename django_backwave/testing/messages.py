@@ -1,4 +1,4 @@
-"""Messages in tests, without a broker."""
+"""Lets tests record the RabbitMQ messages that jobs send, and pass messages to handlers, without a broker."""
 
 from base64 import b64encode
 from collections.abc import Callable, Sequence
@@ -20,7 +20,7 @@ from django_backwave.testing.autocommit import emulate_autocommit
 
 
 class MessageRecorder(Link):
-    """The fake broker link of ``run_jobs()``. It records and confirms every message, and sends nothing."""
+    """Replaces the broker connection in ``run_jobs()``. It records messages and reports them as confirmed."""
 
     def __init__(self) -> None:
         super().__init__()

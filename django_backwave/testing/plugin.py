@@ -1,7 +1,8 @@
-"""The pytest plugin: the helpers as fixtures. It is loaded wherever this package and pytest are installed.
+"""The pytest plugin, which offers the test helpers as fixtures. pytest loads it automatically.
 
-The fixtures build on pytest-django's ``db``, so the tests' own ``django_db`` marks apply. This is the one
-module of the package that imports pytest, and it imports nothing of Django before a fixture is used.
+The fixtures depend on pytest-django's ``db`` fixture, so a test's ``django_db`` mark applies to them. No
+other BackWave module imports pytest. Django is imported only when a fixture is used, because pytest loads
+plugins before the settings are configured.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def run_jobs(db: None) -> Callable[..., list[Run]]:
-    """Run the jobs that are due, in this thread and over its connections."""
+    """Provide ``run_jobs()``, which runs due jobs in the test's thread and database connections."""
     from django_backwave import testing
 
     return testing.run_jobs
@@ -27,7 +28,7 @@ def run_jobs(db: None) -> Callable[..., list[Run]]:
 
 @pytest.fixture
 def run_schedules(db: None) -> Callable[..., list[JobResult]]:
-    """Move the clock, and enqueue the jobs of some schedules on the way."""
+    """Provide ``run_schedules()``, which advances the clock and enqueues the jobs of the given schedules."""
     from django_backwave import testing
 
     return testing.run_schedules
@@ -35,7 +36,7 @@ def run_schedules(db: None) -> Callable[..., list[JobResult]]:
 
 @pytest.fixture
 def enqueued_jobs(db: None) -> Callable[..., list[JobResult]]:
-    """Return the jobs that wait to run."""
+    """Provide ``enqueued_jobs()``, which returns the jobs that wait to run."""
     from django_backwave import testing
 
     return testing.enqueued_jobs
@@ -43,7 +44,7 @@ def enqueued_jobs(db: None) -> Callable[..., list[JobResult]]:
 
 @pytest.fixture
 def assert_enqueued(db: None) -> Callable[..., JobResult]:
-    """Assert that a job waits to run."""
+    """Provide ``assert_enqueued()``, which asserts that a matching job waits to run."""
     from django_backwave import testing
 
     return testing.assert_enqueued
@@ -51,7 +52,7 @@ def assert_enqueued(db: None) -> Callable[..., JobResult]:
 
 @pytest.fixture
 def assert_not_enqueued(db: None) -> Callable[..., None]:
-    """Assert that no such job waits to run."""
+    """Provide ``assert_not_enqueued()``, which asserts that no matching job waits to run."""
     from django_backwave import testing
 
     return testing.assert_not_enqueued

@@ -50,7 +50,8 @@ def reraise_test_abort(run: Run) -> None:
 def raise_unexpected_errors(run: Run, reported: Outcome, caught: Sequence[BaseException]) -> None:
     """Re-raise a handler's error, except GiveUp and Retry. Raise RunError for an unroutable or timed-out job.
 
-    ``caught`` has the errors of steps that the handler caught as StepFailed. They are re-raised too.
+    ``caught`` has the errors of failed steps that the handler caught as StepFailed. These are re-raised too,
+    so that a test doesn't miss a bug in a step.
     """
     who = f"{run.name} (job {run.result.id}, attempt {run.attempt})"
     match reported:

@@ -1,4 +1,4 @@
-"""``run_schedules()``: moves the clock from occurrence to occurrence, and enqueues as a worker would."""
+"""``run_schedules()``, which advances the virtual clock and enqueues each scheduled job when it is due."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -54,12 +54,15 @@ def run_schedules(
         ids = [find_schedule(name).row.id for name in names]
         timetable = Timetable(declared_schedules(), only=ids, random=lambda: 0.0, using=using)
         while True:
-            look, now = timetable.poll(), virtual.utc_now(using)
-            results += _signal_new_jobs(look)
-            if look.next_due_in == 0:
+            poll_result, now = timetable.poll(), virtual.utc_now(using)
+            results += _signal_new_jobs(poll_result)
+            if poll_result.next_due_in == 0:
                 continue
             step = max(
-                now, end if look.next_due_in is None else min(end, now + timedelta(seconds=look.next_due_in))
+                now,
+                end
+                if poll_result.next_due_in is None
+                else min(end, now + timedelta(seconds=poll_result.next_due_in)),
             )
             if run:
                 run_jobs(until=step)
@@ -72,11 +75,11 @@ def run_schedules(
     return results
 
 
-def _signal_new_jobs(look: PollResult) -> Iterator[JobResult]:
-    for error in look.failures.values():
+def _signal_new_jobs(poll_result: PollResult) -> Iterator[JobResult]:
+    for error in poll_result.failures.values():
         raise error
-    for _, _, job, landed in look.occurrences:
-        if landed.admission is Admission.NEW:
+    for _, _, job, enqueued in poll_result.occurrences:
+        if enqueued.admission is Admission.NEW:
             backend = backend_for(task_for_name(job.name), job.queue)
             result = backend.get_result(str(job.id))
             backend.signal_enqueued([result])

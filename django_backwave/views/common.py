@@ -1,4 +1,4 @@
-"""What all views outside the admin share."""
+"""The decorator that the metrics, health and progress views share."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,9 @@ from django_backwave.store.database.transactions import non_atomic_view
 def read_only_endpoint(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     """Decorate a view as read-only, uncached, non-atomic and exempt from LoginRequiredMiddleware.
 
-    The views check access themselves. A redirect to the login page would look healthy to an uptime check.
+    These views check access themselves. If the middleware redirected to the login page, an uptime check
+    would get a 200 from that page, and report that all is well.
     """
-    vars(view)["login_required"] = False  # as ``login_not_required`` does, without django.contrib.auth
+    # This is what ``login_not_required`` does. Importing that decorator would require django.contrib.auth.
+    vars(view)["login_required"] = False
     return non_atomic_view(never_cache(require_safe(view)))

@@ -61,13 +61,15 @@ def _get_collector() -> Any:
 
 @read_only_endpoint
 def health(request: HttpRequest) -> HttpResponse:
-    """Return 200 or 503.
+    """Return 200 if the job queue is healthy, and 503 if it has problems.
 
-    Only authorized clients get the reasons and may set thresholds, because both reveal the metrics.
+    Only authorized clients see what the problems are, or may pass thresholds as query parameters. By trying
+    different thresholds, anyone else could work out the metrics.
     """
     given = {name.strip().lower().replace("-", "_"): value for name, value in request.GET.items()}
     form, trusted = _ThresholdsForm(given), _is_authorized(request)
-    # Reject unknown parameters, or a misspelt threshold would report "ok". "_" is allowed as a cache buster.
+    # Reject unknown parameters, because a misspelt threshold would be ignored and the view would say "ok".
+    # The parameter "_" is allowed, because clients add it to bypass caches.
     if unknown := sorted(given.keys() - form.fields.keys() - {"_"}):
         return _text_response(
             400, f"There is no parameter {short_repr(unknown[0])}. Use {', '.join(form.fields)}."

@@ -39,7 +39,7 @@ from django_backwave.exceptions import InvalidJob
 
 TYPE_TAGS_HELP = _('JSON, in which a tag such as {"$date": "2026-03-01"} stands for another kind of value')
 
-#: Sentinel for an argument that the call omits.
+#: Sentinel for a handler argument that is not passed at all, as opposed to being passed as None.
 _OMITTED: Any = object()
 
 
@@ -50,12 +50,14 @@ def _parse_datetime(text: str) -> Any:
 
 
 def _parse_duration(text: str) -> Any:
-    if not re.fullmatch(r"(-?\d+ days?,? )?\d+:\d\d:\d\d(\.\d+)?|\d+ days?", text):  # 1:30 has two meanings
+    # Require the seconds, because 1:30 could mean hours and minutes, or minutes and seconds.
+    if not re.fullmatch(r"(-?\d+ days?,? )?\d+:\d\d:\d\d(\.\d+)?|\d+ days?", text):
         raise ValidationError(_("Write hours, minutes and seconds, as in 1:30:00, or days, as in 2 days."))
     return forms.DurationField().clean(text)
 
 
-#: The parser and an example for each type. Dates must be year-first, because other orders are ambiguous.
+#: For each type of argument, the function that parses the typed text, and an example for the help text.
+#: Dates must start with the year, because other orders of day and month are ambiguous.
 _SCALAR_PARSERS: dict[type, tuple[Callable[[str], Any], str]] = {
     int: (StrictIntegerField().clean, "4711"),
     float: (StrictFloatField().clean, "19.95"),
@@ -69,7 +71,8 @@ _SCALAR_PARSERS: dict[type, tuple[Callable[[str], Any], str]] = {
 
 _OPTIONAL_ANNOTATION = re.compile(r"\bNone$|^None\b|^(\w+\.)?Optional\[")
 
-#: Matches strings (left unchanged) and Python's True, False and None, which are converted to JSON.
+#: Matches Python's True, False and None in typed JSON, so that they can be replaced by JSON's spellings.
+#: It also matches whole quoted strings, so that these words are left alone inside a string.
 _STRING_OR_PYTHON_LITERAL = re.compile(r'"(?:[^"\\]|\\.)*+"?|\b(?:True|False|None)\b')
 _JSON_LITERALS = {"True": "true", "False": "false", "None": "null"}
 
@@ -81,7 +84,10 @@ _CATCH_ALL_SIGNATURE = Signature(
 
 
 class JSONField(forms.CharField):
-    """A JSON field. If ``example`` is a list or dict, the value must be too, and blank means an empty one."""
+    """A form field for a JSON value.
+
+    If ``example`` is a list or a dict, the value must have the same type, and a blank field gives [] or {}.
+    """
 
     def __init__(self, label: Any, example: list[Any] | dict[str, Any] | str) -> None:
         self._kind, self._example = type(example), json.dumps(example)
@@ -94,7 +100,7 @@ class JSONField(forms.CharField):
         text = _STRING_OR_PYTHON_LITERAL.sub(lambda found: _JSON_LITERALS.get(found[0], found[0]), text)
         try:
             parsed = json.loads(text) if text else self._kind()
-            escape_tags(parsed)  # raises RecursionError now, if the value is too deep for the enqueue
+            escape_tags(parsed)  # only a check: too deep a value raises RecursionError here, not at enqueue
         except RecursionError:
             raise ValidationError(_("This is nested too deeply.")) from None
         except ValueError as error:
@@ -106,9 +112,10 @@ class JSONField(forms.CharField):
 
 
 class ArgumentField(forms.CharField):
-    """The field for one handler parameter.
+    """The form field for one parameter of a handler.
 
-    If the text is not edited, the field returns the ``stored`` value itself, so no precision or type is lost.
+    ``stored`` is the argument of the job that is being copied. If the user doesn't edit the text, the field
+    returns that value without parsing the text, so that no precision or type is lost.
     """
 
     def __init__(self, task: BackWaveTask, parameter: Parameter, shape: Shape, stored: Any) -> None:
@@ -123,10 +130,10 @@ class ArgumentField(forms.CharField):
         shape.takes_none |= self._is_optional
         self.is_typed = bool(kinds := shape.all_kinds()) and not kinds & {object, Any, list, dict}
         self._stored, self._value_if_blank = stored, None if takes_none else _OMITTED
-        is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may supply the argument
+        is_decorated = hasattr(task.func, "__wrapped__")  # its decorator may supply a missing argument
         self._is_required = not (is_variadic or has_default or takes_none or is_decorated)
         self._placeholder = _("default") if has_default else ""
-        if stored is None or stored == "":  # left blank, the field passes the stored value again
+        if stored is None or stored == "":  # these values show as a blank field, so name the value there
             self._placeholder = json.dumps(stored)
         self.initial = ""
         self._parse: Callable[[str], Any] = str
@@ -166,7 +173,8 @@ class ArgumentField(forms.CharField):
         self.initial = next((name for name, each in members.items() if each == value), self.initial)
         labels = {name: getattr(each, "label", name) for name, each in members.items()}
         offered = {"": self._placeholder} | labels
-        offered.setdefault(self.initial, self.initial)  # otherwise the browser would preselect another value
+        # Offer the stored value even if it is not a valid choice, or the browser would preselect another.
+        offered.setdefault(self.initial, self.initial)
         self.widget = forms.Select(choices=list(offered.items()))
         self._parse = lambda text: members[forms.ChoiceField(choices=labels).clean(text)]
 
@@ -227,28 +235,28 @@ class ArgumentField(forms.CharField):
 
 
 class HandlerArgumentsForm(forms.Form):
-    """A form with a field for each parameter of a handler. Validation sets ``call``."""
+    """A form with a field for each parameter of a handler. Validation puts the arguments in ``self.call``."""
 
     token = forms.UUIDField(widget=forms.HiddenInput)
 
     call: Call
 
-    def __init__(self, data: Any, task: BackWaveTask, before: Call | None, **options: Any) -> None:
+    def __init__(self, data: Any, task: BackWaveTask, original_call: Call | None, **options: Any) -> None:
         super().__init__(data, **options)
         signature, shapes, stored = registry.signature(task), parameter_shapes(task), {}
-        if before is not None:
+        if original_call is not None:
             try:
-                stored = signature.bind(*before.args, **before.kwargs).arguments
+                stored = signature.bind(*original_call.args, **original_call.kwargs).arguments
             except TypeError:  # the handler's signature has changed, or a decorator supplies arguments
-                signature, shapes, stored = _CATCH_ALL_SIGNATURE, {}, before._asdict()
-        self._original_call, self._parameters = before, signature.parameters
+                signature, shapes, stored = _CATCH_ALL_SIGNATURE, {}, original_call._asdict()
+        self._original_call, self._parameters = original_call, signature.parameters
         for name, each in self._parameters.items():
             value = stored.get(name, _OMITTED)
             value = list(value) if isinstance(value, tuple) else value
             self.fields[f"arg_{name}"] = ArgumentField(task, each, shapes.get(name, Shape()), value)
 
     def clean(self) -> None:
-        """Set ``call`` from the fields, or to the original call if no field was edited."""
+        """Set ``self.call`` to the entered arguments, or to the copied job's if no field was edited."""
         if not self.errors:
             is_edited = any(name != "token" for name in self.changed_data)
             self.call = (
@@ -257,12 +265,15 @@ class HandlerArgumentsForm(forms.Form):
 
     @property
     def has_untyped_input(self) -> bool:
-        """Whether something was typed for a parameter whose type is unknown."""
+        """Whether the user has edited a field whose parameter has no specific type to validate against."""
         edited = (self.fields[name] for name in self.changed_data)
         return any(isinstance(field, ArgumentField) and not field.is_typed for field in edited)
 
     def _call_from_fields(self) -> Call:
-        """Build the call. Arguments go by keyword, unless they or later ones must be positional."""
+        """Build the handler's args and kwargs from the cleaned fields.
+
+        An argument is passed by keyword, unless it or a later argument can only be passed by position.
+        """
         args, kwargs = list[Any](), dict[str, Any]()
         for name, each in reversed(list(self._parameters.items())):
             if (value := self.cleaned_data[field := f"arg_{name}"]) is _OMITTED:
@@ -280,7 +291,11 @@ class HandlerArgumentsForm(forms.Form):
 
 
 def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
-    """Infer a shape from the default's type, unless the copied job's value has a different type."""
+    """Guess the type of an unannotated parameter from its default value.
+
+    Return an empty Shape, which accepts any JSON, if that type has no dedicated form field, or if the
+    argument of the job that is being copied has a different type.
+    """
     shape = Shape().add(Hint(type(default)))
     kind = _simple_field_type(task, shape)
     is_other = type(stored) in _JSON_TYPES and kind in _JSON_TYPES and type(stored) is not kind
@@ -288,7 +303,10 @@ def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
 
 
 def _simple_field_type(task: BackWaveTask, shape: Shape) -> type | None:
-    """Return the annotation's only type if that type has a dedicated field, or None to use JSON."""
+    """Return the parameter's type if it allows only one type, and that type has a dedicated form field.
+
+    Otherwise return None, and the argument is entered as JSON.
+    """
     if len(shape.kinds) != 1 or shape.inside:
         return None
     kind: Any = next(iter(shape.kinds))

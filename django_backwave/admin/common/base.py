@@ -50,7 +50,7 @@ else:
 #: The permission to see arguments, outputs, causes, messages, tracebacks and logs.
 VIEW_PAYLOAD = "django_backwave.view_payload"
 
-#: The permission for operations that have no specific permission.
+#: The permission for operations that have no dedicated permission, such as rescheduling a job or pausing.
 OPERATE_PERMISSION = "django_backwave.operate_job"
 
 
@@ -59,12 +59,13 @@ class ThemedActionForm(ActionForm):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        # django-unfold hides "Run" until this attribute reports a choice. Other themes ignore it.
+        # django-unfold hides its "Run" button until the select reports a chosen action through this Alpine.js
+        # attribute. Other themes ignore the attribute.
         self.fields["action"].widget.attrs["x-model"] = "action"
 
 
 def _skip_unreadable_rows(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a view so that it skips unreadable rows on GET and HEAD requests."""
+    """Wrap a view so that, on GET and HEAD, its queries skip rows whose stored values can't be decoded."""
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **options: Any) -> Any:
@@ -95,7 +96,7 @@ class ReadOnlyAdmin(ModelAdmin):
     list_defer: Sequence[str] = ()
 
     class Media:
-        """One small style sheet, in the colours of Django's admin."""
+        """Adds BackWave's style sheet, which uses the colours of Django's admin."""
 
         css = {"all": ["django_backwave/admin.css"]}
 
@@ -115,7 +116,10 @@ class ReadOnlyAdmin(ModelAdmin):
         return super().get_queryset(request).using(jobs_database())
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
-        """Hide the page from the menu if the project doesn't use its feature. Its URL still works."""
+        """Hide this page from the admin's menu if its feature, such as limits or schedules, is unused.
+
+        The page can still be opened by its URL.
+        """
         perms = super().get_model_perms(request)
         is_unused = any(perms.values()) and used_features.is_unused(
             request, self.model, site=self.admin_site.name
@@ -131,16 +135,22 @@ class ReadOnlyAdmin(ModelAdmin):
         with skipping_unreadable():
             return super().get_changelist_instance(request)
 
-    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
-        """Return the index order to page through. ``values`` maps filter parameters to their values."""
+    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
+        """Return the sort order and the index ranges with which the list is paginated.
+
+        ``filter_values`` maps each filter's query parameter to its current value.
+        """
         return IndexWalk()
 
-    def walk_labels(self, walk: IndexWalk) -> tuple[str, str]:
+    def walk_labels(self, plan: IndexWalk) -> tuple[str, str]:
         """Return the labels of the links to the previous and next pages."""
-        return (_("Newer"), _("Older")) if walk.descending else (_("Earlier"), _("Later"))
+        return (_("Newer"), _("Older")) if plan.descending else (_("Earlier"), _("Later"))
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Attach the data that the columns need to a page's rows. ``read_at`` is the database's time."""
+        """Set the extra attributes that the list's columns read on each row of a page.
+
+        This base method sets ``read_at``, the database's current time, for showing relative times.
+        """
         now = self.now() if rows else None
         for row in rows:
             row.read_at = now
@@ -153,23 +163,23 @@ class ReadOnlyAdmin(ModelAdmin):
         return TemplateResponse(request, f"admin/django_backwave/{template}.html", context)
 
     def database_context(self) -> dict[str, Any]:
-        """Return the template context for the bar that names the current database."""
+        """Return the template context for the navigation bar that shows which database the page is for."""
         return {
             "backwave_databases": databases.render_database_bar(self.admin_site, str(self.opts.model_name))
         }
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Add the database bar to the changelist."""
+        """Show the changelist, with the navigation bar for switching databases."""
         return super().changelist_view(request, self.database_context() | (extra_context or {}))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
-        """Add the database bar to the history page."""
+        """Show the history page, with the navigation bar for switching databases."""
         return super().history_view(request, object_id, self.database_context() | (extra_context or {}))
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
     ) -> Any:
-        """Add the database bar to the detail page."""
+        """Render the detail page, with the navigation bar for switching databases."""
         return super().render_change_form(request, context | self.database_context(), *args, **options)
 
     def now(self) -> datetime:
@@ -177,11 +187,11 @@ class ReadOnlyAdmin(ModelAdmin):
         return to_project_datetime(clock.read(jobs_database()))
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Return False, because only the store may write these rows."""
+        """Return False, because only BackWave's ``store`` package may create these rows."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Return False, because only the store may write these rows."""
+        """Return False, because only BackWave's ``store`` package may change these rows."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
@@ -189,11 +199,14 @@ class ReadOnlyAdmin(ModelAdmin):
         return False
 
     def may_operate(self, request: HttpRequest) -> bool:
-        """Whether the user may use the buttons of this page that have no permission of their own."""
+        """Whether the user may view this page and has the general ``operate_job`` permission."""
         return self.has_view_permission(request) and request.user.has_perm(OPERATE_PERMISSION)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
-        """Allow only the list's filters. Other lookups could scan the table or reveal secrets by guessing."""
+        """Allow only the query parameters of the list's filters.
+
+        An arbitrary lookup could scan the whole table, or let a user guess a hidden payload piece by piece.
+        """
         filters = self.list_filter if request is None else self.get_list_filter(request)
         return lookup in {getattr(each, "parameter_name", None) for each in filters}
 
@@ -220,7 +233,10 @@ class ReadOnlyAdmin(ModelAdmin):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Search by the full ids in the pasted text. The changelist finds short ids with ``slow_search``."""
+        """Filter by the full job ids in the search text.
+
+        Short ids are not handled here: the changelist finds them with ``short_id_search_condition()``.
+        """
         if not search_term.strip():
             return queryset, False
         full, short = find_job_ids(search_term)
@@ -240,13 +256,16 @@ class ReadOnlyAdmin(ModelAdmin):
         """Return the search box's help text for this user."""
         return self.search_help_text
 
-    def text_search(self, request: HttpRequest, typed: str) -> Q:
+    def text_search(self, request: HttpRequest, search_term: str) -> Q:
         """Return the condition for a free-text search, or an empty Q if this page only searches by id."""
         return Q()
 
-    def slow_search(self, pasted: str) -> Q | None:
-        """Return the condition for a search with short ids, which can't use an index, or else None."""
-        full, short = find_job_ids(pasted)
+    def slow_search(self, search_term: str) -> Q | None:
+        """Return the search condition if the text contains short job ids, and otherwise None.
+
+        A short id is the end of a full id, so matching it can't use an index.
+        """
+        full, short = find_job_ids(search_term)
         if not short or len(full) + len(short) > self.list_per_page:
             return None
         condition = Q(**{f"{self.search_column}__in": full})
@@ -256,7 +275,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
 
 class ListOnlyAdmin(ReadOnlyAdmin):
-    """A ModelAdmin without detail pages. A row's URL redirects to ``leads_to()``."""
+    """A ModelAdmin without detail pages. A row's URL redirects to ``detail_redirect_url()``."""
 
     def leads_to(self, object_id: str) -> str:
         """Return the URL to redirect to in place of a row's detail page."""
@@ -269,7 +288,7 @@ class ListOnlyAdmin(ReadOnlyAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> Any:
-        """Redirect to ``leads_to()``, because there is no change form."""
+        """Redirect to ``detail_redirect_url()``, because there is no change form."""
         if object_id is None or request.method not in ("GET", "HEAD"):
             raise PermissionDenied
         if not self.has_view_permission(request):

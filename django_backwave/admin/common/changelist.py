@@ -24,7 +24,11 @@ BEFORE_VAR, AFTER_VAR = "before", "after"
 
 
 class KeysetChangeList(ChangeList):
-    """Pages by a row's position (``?before=`` or ``?after=``), not by page number, and never counts rows."""
+    """A changelist that never counts rows and has no page numbers.
+
+    The link to another page carries the sort key of the row next to that page, in ``?before=`` or
+    ``?after=``.
+    """
 
     model_admin: Any
 
@@ -38,18 +42,18 @@ class KeysetChangeList(ChangeList):
             self.title = str(capfirst(self.opts.verbose_name_plural))
 
     def get_queryset(self, request: HttpRequest, *args: Any, **options: Any) -> QuerySet[Any]:
-        """Drop the position parameters, so that they are neither treated as filters nor copied into links."""
+        """Remove ``?before=`` and ``?after=``, which Django would treat as filters and copy into links."""
         for name in (BEFORE_VAR, AFTER_VAR):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
         return super().get_queryset(request, *args, **options)
 
     def get_results(self, request: HttpRequest) -> None:
-        """Read one page."""
+        """Read the rows of the requested page, and set the attributes that Django's templates expect."""
         page = self._read_results(request)
         self.model_admin.prepare(request, page.rows)
         self.result_list = page.rows
-        # With equal counts, Django's templates show neither a total nor "select all".
+        # Report the page's size as both counts, so Django's templates show neither a total nor "select all".
         self.result_count = self.full_result_count = len(page.rows)
         self.show_full_result_count = False
         self.show_admin_actions = bool(page.rows)
@@ -63,7 +67,7 @@ class KeysetChangeList(ChangeList):
 
     @property
     def other_params(self) -> dict[str, Any]:
-        """The filter form's hidden values: the search, and a project's own filters."""
+        """The query parameters that the filter form keeps in hidden inputs: the search and custom filters."""
         fields = {spec.parameter_name for spec in self._typed_filters}
         return {name: value for name, value in self.params.items() if name not in fields}
 
@@ -90,7 +94,10 @@ class KeysetChangeList(ChangeList):
         return page
 
     def _drop_forbidden_matches(self, request: HttpRequest, page: Page) -> Page:
-        """Drop text matches on jobs that the user may not open, since a match reveals their arguments."""
+        """Remove the search results that the user may not open, unless they were found by their id.
+
+        That a job matches a search text would reveal something about its arguments.
+        """
         full, short = find_job_ids(self.query)
         rows = [
             row
@@ -106,32 +113,37 @@ class KeysetChangeList(ChangeList):
         if values.get("state") in PHASES and "state" not in {
             spec.parameter_name for spec in self._typed_filters
         }:
-            del values["state"]  # a project's own filter may mean something else by "retrying"
-        walk = self.model_admin.get_walk(values)
-        walk = replace(walk, unindexed=walk.unindexed & search)
-        if walk.cut_at is not None:
+            # A project has replaced the state filter, and its "retrying" or "due" may mean something else
+            # than BackWave's. So don't choose an index by that value.
+            del values["state"]
+        plan = self.model_admin.get_walk(values)
+        plan = replace(plan, unindexed=plan.unindexed & search)
+        if plan.cut_at is not None:
             text = _("Only %(most)s of these jobs are shown. Choose a queue or a lane to see others.")
-            messages.info(request, text % {"most": f"{walk.cut_at:,}"})
+            messages.info(request, text % {"most": f"{plan.cut_at:,}"})
         forward = BEFORE_VAR not in self._positions
         rows = self._apply_custom_filters(request)
         try:
-            start = self._start_position(walk)
-        except ValueError:  # Django's own error handling would drop all filters
+            start = self._start_position(plan)
+        except ValueError:  # a malformed page link; Django's own error handling would drop all filters
             messages.warning(request, _("The URL names no page of this list. This is the first page."))
             start, forward = None, True
 
         def read() -> Page:
-            with without_jit(rows.db) if walk.unindexed else nullcontext():
-                page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
+            with without_jit(rows.db) if plan.unindexed else nullcontext():
+                page = read_page(rows, plan, size=self.list_per_page, start=start, forward=forward)
             require_readable(all(map(has_valid_types, page.rows)))
             return page
 
         page = read_optimistically(read, partial(self.model_admin.tell_unreadable, request))
-        self._set_page_links(page, walk)
+        self._set_page_links(page, plan)
         return page
 
     def _apply_custom_filters(self, request: HttpRequest) -> Any:
-        """Return the rows with a project's own filters applied. The walk applies only the built-in ones."""
+        """Return the queryset with the project's custom filters applied.
+
+        BackWave's built-in filters are left out here, because the ``PaginationPlan`` contains them.
+        """
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:
             if not isinstance(spec, TypedFilter):
@@ -139,13 +151,13 @@ class KeysetChangeList(ChangeList):
                 rows = rows if kept is None else kept
         return rows
 
-    def _start_position(self, walk: IndexWalk) -> Position | None:
+    def _start_position(self, plan: IndexWalk) -> Position | None:
         for token in self._positions.values():
-            return Position.parse(token, self.model, timed=walk.key is not None)
+            return Position.parse(token, self.model, timed=plan.key is not None)
         return None
 
-    def _set_page_links(self, page: Page, walk: IndexWalk) -> None:
-        self.before_label, self.after_label = self.model_admin.walk_labels(walk)
+    def _set_page_links(self, page: Page, plan: IndexWalk) -> None:
+        self.before_label, self.after_label = self.model_admin.walk_labels(plan)
         if page.before is not None:
             self.before_url = self.get_query_string({BEFORE_VAR: page.before.to_token()})
         if page.after is not None:

@@ -17,7 +17,7 @@ from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
-#: With more links than this, the database bar is collapsed.
+#: If the navigation bar for switching databases has more links than this, they are collapsed.
 MAX_EXPANDED_LINKS = 8
 
 
@@ -37,9 +37,10 @@ def main_site_of(site: AdminSite) -> AdminSite:
 
 
 def aliases_with_own_site() -> list[str]:
-    """Return the aliases that need their own admin site.
+    """Return the database aliases that need a separate admin site.
 
-    With shards, that includes the usual database, because the router decides which one the main site shows.
+    These are the shards, and the other databases with an outbox or inbox. With shards, the usual jobs'
+    database needs a site too, because the project's router may point the main site to a shard.
     """
     with original_routing():
         usual = [conf.usual_database()] if conf.shards() else []
@@ -54,7 +55,8 @@ def site_names_by_alias(site: AdminSite) -> dict[str, str]:
     for alias in aliases_with_own_site():
         if alias in found and alias not in conf.shards():
             continue
-        # Reverse by the site's own namespace, because current_app would fall back to another site.
+        # Test whether the site is in the URLconf. Reversing "admin:index" with current_app would not tell,
+        # because Django then falls back to another admin site.
         with suppress(NoReverseMatch):
             reverse(f"{site_name(main, alias)}:index")
             found[alias] = site_name(main, alias)
@@ -67,7 +69,7 @@ def has_several_databases(site: AdminSite) -> bool:
 
 
 def add_database_note(site: AdminSite, text: object) -> str:
-    """With several databases, append to a message which database the change applies to."""
+    """Append "This applies only to the database X" to a message, if the project has several databases."""
     if not has_several_databases(site):
         return str(text)
     where = _("This applies only to the database %(database)s.") % {"database": conf.jobs_database()}
@@ -80,7 +82,7 @@ def missing_sites_hint() -> str:
 
 
 def render_database_bar(site: AdminSite, model: str = "overview") -> str:
-    """Render the bar that names the page's database and links to the same list in the other databases."""
+    """Render the navigation bar that names the current database and links to this page in the others."""
     if not has_several_databases(site):
         return ""
     main = main_site_of(site)
@@ -116,13 +118,16 @@ def _changelist_url(site: str, model: str) -> str:
 def metrics_readers(aliases: list[str]) -> list[Metrics]:
     """Return a metrics reader for each database.
 
-    Shards are probed concurrently first, so that the timeouts of unresponsive ones don't add up.
+    The shards are first checked concurrently for whether they respond. Otherwise the page would wait for the
+    timeout of each unresponsive shard, one after another.
     """
     shard_aliases = [alias for alias in aliases if alias in conf.shards()]
     if len(shard_aliases) > 1:
         with ThreadPoolExecutor(len(shard_aliases)) as pool:
             list(pool.map(_probe_shard, shard_aliases))
-    with original_routing():  # otherwise an outbox's database would be treated as the jobs' database
+    # Ignore which database this site has selected. On the site of an outbox's database, the readers would
+    # otherwise treat that database as the jobs' database.
+    with original_routing():
         return [Metrics(alias) for alias in aliases]
 
 

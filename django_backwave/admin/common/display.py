@@ -25,7 +25,8 @@ from django_backwave.models import Job
 from django_backwave.models.job import PHASE_LABELS, STATE_LABELS
 from django_backwave.monitoring.reads.metrics import STATEMENT_TIMEOUT_SECONDS, Metrics
 
-# A tone selects a CSS class. Each badge also has a label, so no meaning depends on colour alone.
+# The colour of each state's badge, as the suffix of a CSS class. Badges also show the state's name, so that
+# users don't have to tell the colours apart.
 _STATE_TONES = {
     JobState.WAITING: "quiet",
     JobState.READY: "info",
@@ -49,14 +50,14 @@ def state_of(job: Job) -> JobState | None:
 
 
 def phase_badge(phase: ReadyPhase) -> SafeString:
-    """Render the phase of a ready job as a badge."""
+    """Render a badge that says whether a ready job is due, retrying or scheduled."""
     return badge(PHASE_LABELS[phase], _PHASE_TONES[phase])
 
 
 def state_badge(job: Job, phase: ReadyPhase | None = None, *, bar: bool = False) -> SafeString:
-    """Render a job's state as a badge, or its ``phase`` if it is ready.
+    """Render a job's state as a badge. For a ready job, show its ``phase``: due, retrying or scheduled.
 
-    A running job also shows whether it was asked to stop and, with ``bar``, its progress bar.
+    A running job also shows whether it was asked to stop and, if ``bar`` is true, its progress bar.
     """
     if phase is not None:
         return phase_badge(phase)
@@ -101,9 +102,9 @@ def format_number(value: float) -> str:
     return f"{value:,.16g}"
 
 
-def tag_badges(words: Iterable[Word]) -> SafeString:
+def tag_badges(tags: Iterable[Word]) -> SafeString:
     """Render a job's tags as badges."""
-    return format_html_join(" ", "{}", ((badge(word, "quiet"),) for word in words))
+    return format_html_join(" ", "{}", ((badge(tag, "quiet"),) for tag in tags))
 
 
 def truncate(text: str, length: int) -> str:
@@ -117,7 +118,7 @@ def two_lines(first: Any, second: Any) -> SafeString:
 
 
 def short_id(job_id: Any) -> SafeString:
-    """Render the random end of an id. Ids start with a timestamp, so their beginnings look alike."""
+    """Render the last characters of a job id. Ids start with a timestamp, so their beginnings look alike."""
     return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID_LENGTH:])
 
 
@@ -195,7 +196,7 @@ def localize_timestamps(text: str) -> str:
     """Convert the UTC timestamps in a ``why()`` message to the current time zone."""
 
     def localize(found: re.Match[str]) -> str:
-        with suppress(ValueError, OverflowError):  # a name may only look like a timestamp
+        with suppress(ValueError, OverflowError):  # the match may be part of a name, and not a valid date
             local = _to_local_time(to_project_datetime(datetime.fromisoformat(f"{found[1]}Z")))
             return f"{local:%Y-%m-%d %H:%M:%S}"
         return found[0]
@@ -255,12 +256,15 @@ def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeStrin
 
 
 def _has_no_masked_arguments(message: Any, args: str, kwargs: str) -> bool:
-    """Whether the sender is known not to have masked any arguments with ``argsrepr`` or ``kwargsrepr``."""
+    """Whether a Celery task's sender is known to have left all arguments visible.
+
+    A sender can hide secret arguments with ``argsrepr`` or ``kwargsrepr``. The raw message would reveal them.
+    """
     try:
         from django_backwave.contrib.celery.argument_reprs import are_default_reprs
 
         return are_default_reprs(json.loads(message)["body"], args, kwargs)
-    except (ImportError, LookupError, TypeError, ValueError):  # this process may lack Celery
+    except (ImportError, LookupError, TypeError, ValueError):  # Celery is missing, or the message is invalid
         return False
 
 
@@ -310,17 +314,17 @@ def unknown_name_warning(name: TypedName) -> str:
 
 
 def name_and_queue(job: Job) -> SafeString:
-    """Return a job's name with its queue below, which saves the lists a column."""
+    """Render a job's name with its queue below, so that lists need no separate column for the queue."""
     return two_lines(render_job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
 
 
-def missing_metrics_message(figures: Metrics) -> str:
+def missing_metrics_message(metrics: Metrics) -> str:
     """Return the message that explains why a database's metrics are missing."""
-    if figures.timed_out:
+    if metrics.timed_out:
         text = _(
             "The database %(database)s did not answer within %(seconds)g seconds. "
             "Shown is what came before that."
         )
     else:
         text = _("A read of the database %(database)s failed. Run manage.py backwave_doctor for the cause.")
-    return text % {"database": figures.using, "seconds": STATEMENT_TIMEOUT_SECONDS}
+    return text % {"database": metrics.using, "seconds": STATEMENT_TIMEOUT_SECONDS}

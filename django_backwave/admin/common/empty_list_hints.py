@@ -12,7 +12,7 @@ from django_backwave.monitoring.reads import job_list
 
 
 def error_hint(typed: str, visible: QuerySet[Job]) -> str:
-    """Return a hint about an error class, or "" if recent jobs did fail with that class."""
+    """Return a hint for an error filter that found no jobs, or "" if recent jobs did have that error."""
     paths = job_list.recent_errors(visible)
     classes = {short_class_name(path) for path in paths}
     if typed in classes or typed in paths:
@@ -25,7 +25,7 @@ def error_hint(typed: str, visible: QuerySet[Job]) -> str:
 
 
 def tag_hint(typed: str, visible: QuerySet[Job]) -> str:
-    """Return a hint about a tag, or "" if some job has that tag."""
+    """Return a hint for a tag filter that found no jobs, or "" if some job does have that tag."""
     if job_list.has_tag(visible, *Word.parse(typed)):
         return ""
     text = _("No job has the tag “%(tag)s”. Type a whole label, such as vip, or key=value, such as order=7.")

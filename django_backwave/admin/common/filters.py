@@ -1,6 +1,7 @@
 """The list filters: a choice of states, and text fields for queues, names, workers and more.
 
-Suggestions don't come from a DISTINCT over the jobs, which would read millions of rows.
+The fields suggest values that are cheap to find, such as the queues named in code. A DISTINCT over the jobs
+table would be complete, but could read millions of rows.
 """
 
 from collections.abc import Collection, Iterator
@@ -77,16 +78,24 @@ def _state_options() -> Iterator[tuple[str, Any]]:
 
 
 class TypedFilter(admin.SimpleListFilter):
-    """A filter shown as a field of one shared form. An invalid value sets ``problem`` and matches nothing."""
+    """A list filter that is shown as an input field. All such filters of a page share one form.
+
+    If the input is invalid, the filter matches no rows, and ``problem`` has the error message.
+    """
 
     template = "admin/django_backwave/typed_filter.html"
     lookup = "exact"
     max_length = NAME_LENGTH
-    feature_model: type[Model] | None = None  # the filter is left out while this table has no rows
-    is_common = False  # the other filters are folded away under "More filters" unless they are in use
+    # The model of the optional feature that this filter is for. While its table is empty, the filter hides.
+    feature_model: type[Model] | None = None
+    # If false, the filter is collapsed under "More filters" unless it has a value.
+    is_common = False
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return one entry, so that Django shows the filter at all."""
+        """Return one dummy choice, because Django hides a filter without choices.
+
+        Return none if the project doesn't use the filter's feature, and the URL doesn't name the filter.
+        """
         site = model_admin.admin_site.name
         is_unused = self.feature_model is not None and used_features.is_unused(
             request, self.feature_model, site=site
@@ -99,7 +108,7 @@ class TypedFilter(admin.SimpleListFilter):
         return self.clean(typed) or typed.strip() or None
 
     def clean(self, typed: str) -> str:
-        """Strip what pasting adds, such as quotes and spaces."""
+        """Remove the quotes and spaces that often surround a pasted value."""
         return typed if typed == clean_input(typed) else read_name(typed, self.known_values).text
 
     @property
@@ -135,9 +144,10 @@ class TypedFilter(admin.SimpleListFilter):
         return display.unknown_name_warning(name) if name.nearest else ""
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
-        """Yield all fields of the form if this is its first filter, and otherwise nothing.
+        """Yield the fields of the whole filter form from the first filter, and nothing from the others.
 
-        Themes render the filters one by one, and not all of them have an enclosing block to override.
+        Admin themes render the filters one by one, and some have no template block around all of them. So
+        the first filter's template has to render the entire form.
         """
         filters = [spec for spec in changelist.filter_specs if isinstance(spec, TypedFilter)]
         if self is filters[0]:
@@ -169,7 +179,7 @@ class TypedFilter(admin.SimpleListFilter):
 
 
 class StateFilter(TypedFilter):
-    """Jobs of one state, or ready jobs of one phase."""
+    """Filters jobs by state, or ready jobs by whether they are due, retrying or scheduled."""
 
     title = _("state")
     parameter_name = "state"
@@ -177,7 +187,7 @@ class StateFilter(TypedFilter):
     options = list(_state_options())
 
     def clean(self, typed: str) -> str:
-        """Also accept the spellings of a state that code and ``backwave_status`` use."""
+        """Normalize the state's spelling, so that "DEAD_LETTERED" and "dead lettered" are accepted too."""
         label = clean_input(typed).lower().replace("_", "-").replace(" ", "-")
         return label if label in STATES else typed.strip()
 
@@ -195,14 +205,14 @@ class StateFilter(TypedFilter):
 
 
 class ErrorFilter(TypedFilter):
-    """Jobs whose last attempt ended with an error of one class."""
+    """Filters jobs by the exception class with which their last attempt failed."""
 
     title = _("error")
     parameter_name = "error"
     is_common = True
 
     def validation_error(self, value: str) -> str:
-        """Accept only a class name, because an error's message may be secret."""
+        """Accept only an exception's class name. Searching error messages could reveal secrets in them."""
         return (
             ""
             if failure_reads.is_class_name(value)
@@ -214,12 +224,12 @@ class ErrorFilter(TypedFilter):
         return failure_reads.failed_with(value)
 
     def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Compare the value with the errors of recent jobs."""
+        """Return a spelling hint, by comparing the value with the error classes of recent jobs."""
         return empty_list_hints.error_hint(value, visible)
 
 
 class QueueFilter(TypedFilter):
-    """Jobs of one queue."""
+    """Filters jobs by queue."""
 
     title = _("queue")
     parameter_name = "queue"
@@ -235,14 +245,14 @@ class QueueFilter(TypedFilter):
         return name_reads.known_queues(using) - (set(bridge.QUEUES) - ready)
 
     def suggestion_links(self, changelist: ChangeList) -> list[tuple[str, str]]:
-        """Offer the queues of the listed rows first, then the other known ones."""
+        """Return links that filter by queue, preferring the queues of the listed rows if there are many."""
         listed = sorted(row.queue for row in changelist.result_list)
         queues = sorted(list(dict.fromkeys([*listed, *sorted(self.known_values)]))[:MAX_QUEUE_LINKS])
         return [(queue, changelist.get_query_string({"queue": queue})) for queue in queues]
 
 
 class NameFilter(TypedFilter):
-    """Jobs whose name contains some text."""
+    """Filters jobs by a substring of their name."""
 
     title = _("name")
     parameter_name = "name"
@@ -251,7 +261,7 @@ class NameFilter(TypedFilter):
 
     @cached_property
     def known_values(self) -> Collection[str]:
-        """The job names that are known."""
+        """The job names that this process's code or a live worker defines."""
         return name_reads.known_names(jobs_database())
 
     def condition(self, value: str) -> Q:
@@ -260,7 +270,7 @@ class NameFilter(TypedFilter):
 
 
 class ExactNameFilter(TypedFilter):
-    """Jobs of one name, and its aliases. Only a link from the overview shows this filter."""
+    """Filters jobs by their exact name or its aliases. It is hidden unless a link has set its value."""
 
     title = _("exact name")
     parameter_name = "job"
@@ -287,7 +297,7 @@ def name_contains(text: str) -> Q:
 
 
 class TagFilter(TypedFilter):
-    """The newest jobs with a tag, which is a label or ``key=value``."""
+    """Filters jobs by a tag, which is a label or ``key=value``. Only the newest matches are listed."""
 
     title = _("tag")
     parameter_name = "tag"
@@ -299,7 +309,7 @@ class TagFilter(TypedFilter):
         return typed.strip()
 
     def condition(self, value: str) -> Q:
-        """Select all jobs with this tag, without the cap that ``queryset()`` applies to the list."""
+        """Select all jobs with this tag. Unlike ``queryset()``, this is not limited to the newest."""
         return Q(pk__in=tag_store.tagged_ids_subquery(*notes.Word.parse(value)))
 
     def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
@@ -324,7 +334,7 @@ def job_ids_with_tag(text: str) -> list[UUID]:
 
 
 class KeyFilter(TypedFilter):
-    """Jobs with one key, in the selected queue or in all queues."""
+    """Filters jobs by their unique key, in the selected queue or in all queues."""
 
     title = _("key")
     parameter_name = "key"
@@ -345,12 +355,15 @@ class KeyFilter(TypedFilter):
 
 
 def job_ids_with_key(key: str, queue: str | None) -> list[UUID]:
-    """Return the ids of jobs with a key, up to a cap. They are the newest only if a queue is given."""
+    """Return the ids of up to ``MAX_KEY_FILTER_RESULTS`` jobs that have this key.
+
+    If a queue is given, they are that queue's newest such jobs. Otherwise they may not be the newest.
+    """
     return generations.job_ids_with_key(key, queue or None, limit=MAX_KEYED_JOBS, using=jobs_database())
 
 
 class ParentFilter(TypedFilter):
-    """The children of a job. The value "failed" selects all jobs that wait for a failed parent."""
+    """Filters jobs by their parent's id. The value "failed" selects all that wait for a failed parent."""
 
     title = _("parent")
     parameter_name = "parent"
@@ -368,12 +381,12 @@ class ParentFilter(TypedFilter):
         return ("failed",) if self.side is Side.CHILDREN else ()
 
     def condition(self, value: str) -> Q:
-        """Select the job's children, or its parents in ChildFilter."""
+        """Select the children of the given job. The subclass ChildFilter selects its parents instead."""
         return relatives_condition(value, self.side)
 
 
 class ChildFilter(ParentFilter):
-    """The parents of a job. Only a link from that job's page shows this filter."""
+    """Filters the list to the parents of one job. It is hidden unless a link has set its value."""
 
     title = _("child")
     parameter_name = "child"
@@ -385,7 +398,10 @@ class ChildFilter(ParentFilter):
 
 
 def relatives_condition(value: str, side: Side) -> Q:
-    """Return the condition of a filter by parent or child."""
+    """Return the condition that selects the parents or the children of the job whose id is in ``value``.
+
+    If ``value`` has no id, it is the keyword "failed", which selects the jobs that wait for a failed parent.
+    """
     for job_id in find_job_ids(value)[0]:
         return Q(
             pk__in=relatives.latches_to_relatives(job_id, side, using=jobs_database()).values(side.value)
@@ -394,12 +410,12 @@ def relatives_condition(value: str, side: Side) -> Q:
 
 
 class WorkerFilter(TypedFilter):
-    """Leases of one worker."""
+    """Filters leases by the worker that holds them."""
 
     title = _("worker")
     parameter_name = "worker"
 
     @cached_property
     def known_values(self) -> Collection[str]:
-        """The live workers."""
+        """The names of the live workers."""
         return {worker.name for worker in lookups.live_workers(using=jobs_database())}

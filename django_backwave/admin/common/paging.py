@@ -16,7 +16,7 @@ from django.db.models import Model, Q, QuerySet
 from django_backwave.base.timestamps import to_utc
 from django_backwave.models.fields import timestamp_order
 
-#: The maximum number of rows that one page scans for conditions that have no index.
+#: If a filter can't use an index, at most this many rows are examined to fill one page.
 MAX_SCANNED_ROWS = 50_000
 
 
@@ -24,7 +24,7 @@ MAX_SCANNED_ROWS = 50_000
 class Position:
     """A row's place in the sort order: its timestamp (if the order has one) and its primary key.
 
-    A page that starts at a ``closed`` position includes that row. Otherwise it starts after the row.
+    A page that starts at an ``inclusive`` position contains that row. Otherwise it starts after the row.
     """
 
     at: datetime | None
@@ -43,8 +43,8 @@ class Position:
         if not separator or bool(at) is not timed or "\0" in pk:
             raise ValueError(f"no position: {token!r}")
         try:
-            instant = to_utc(datetime.fromisoformat(at)) if at else None
-            return cls(instant, model._meta.pk.to_python(pk), closed=token.startswith("="))
+            timestamp = to_utc(datetime.fromisoformat(at)) if at else None
+            return cls(timestamp, model._meta.pk.to_python(pk), closed=token.startswith("="))
         except (OverflowError, ValidationError) as error:
             raise ValueError(f"no position: {token!r}") from error
 
@@ -56,9 +56,10 @@ class IndexWalk:
     Attributes:
         key: The timestamp column to sort by, before the primary key. None sorts by primary key alone.
         descending: The direction of the sort.
-        tracks: Conditions that each select an index range in that order. Several ranges are merged.
+        index_ranges: Conditions that each select rows which an index can return in this order, such as
+            the ready jobs of one queue and priority. The rows of all ranges are merged into one list.
         unindexed: The conditions that have no index. Each page tests them on ``MAX_SCANNED_ROWS`` rows only.
-        cut_at: If set, the tracks cover only this many of the matching rows.
+        truncated_at: If set, the index ranges cover only this many of the matching rows.
     """
 
     key: str | None = None
@@ -74,24 +75,29 @@ class IndexWalk:
         return [timestamp_order(self.key, descending=descending), pk] if self.key else [pk]
 
     def keyset_condition(self, position: Position, *, beyond: bool, forward: bool) -> Q:
-        """Return the condition for the rows ``beyond`` a position, or for those up to and including it."""
+        """Return the condition that compares a row's sort key with ``position``.
+
+        If ``beyond`` is true, it selects the rows after the position, in the direction of paging. Otherwise
+        it selects the rows up to and including the position.
+        """
         falling = (self.descending is forward) is beyond
         strict = "lt" if falling else "gt"
         is_exclusive = beyond and not position.closed
         by_key = Q(**{f"pk__{strict}" if is_exclusive else f"pk__{strict}e": position.pk})
         if self.key is None:
             return by_key
-        # The separate bound on the timestamp lets every database use a range scan of the index.
+        # Written as "time >= x AND (time > x OR pk > y)". The first term lets every database use a range
+        # scan of the index, which it might not do for an OR alone.
         return Q(**{f"{self.key}__{strict}e": position.at}) & (
             Q(**{f"{self.key}__{strict}": position.at}) | by_key
         )
 
     def position_of(self, row: Model) -> Position:
-        """Return a row's position."""
+        """Return a row's place in the sort order: its timestamp, if sorted by one, and its primary key."""
         return Position(getattr(row, self.key) if self.key else None, row.pk)
 
     def sort_key(self, position: Position) -> tuple[Any, Any]:
-        """Return the sort key by which positions from several tracks are merged."""
+        """Return a (timestamp, primary key) tuple, for sorting rows from several index ranges in Python."""
         return (None if position.at is None else to_utc(position.at), position.pk)
 
 
@@ -99,7 +105,8 @@ class IndexWalk:
 class Page:
     """One page of rows, with the positions of the previous and next pages (None if there is no such page).
 
-    ``searched_to`` is set if the page is short only because the scan reached ``MAX_SCANNED_ROWS``.
+    If the page is not full only because ``MAX_SCANNED_ROWS`` rows were examined, ``searched_to`` is the
+    position of the last of these rows. More matches may follow it.
     """
 
     rows: Sequence[Any] = ()
@@ -109,81 +116,88 @@ class Page:
 
 
 def read_page(
-    rows: QuerySet[Any], walk: IndexWalk, *, size: int, start: Position | None = None, forward: bool = True
+    rows: QuerySet[Any], plan: IndexWalk, *, size: int, start: Position | None = None, forward: bool = True
 ) -> Page:
-    """Return the page that begins beyond ``start``, or the one that ends before it."""
-    found, stop = _read_rows(rows, walk, size=size, start=start, forward=forward)
+    """Return the page of rows that follow ``start``, or that precede it if ``forward`` is false."""
+    found, stop = _read_rows(rows, plan, size=size, start=start, forward=forward)
     if not forward and len(found) < size and stop is None:
-        # Paging backward has reached the start. Show a full first page, if one scan can fill it.
-        first_page = read_page(rows, walk, size=size)
+        # Paging backward has reached the top of the list with too few rows for a page. Show the real first
+        # page instead, unless filling it would mean examining more than MAX_SCANNED_ROWS.
+        first_page = read_page(rows, plan, size=size)
         if first_page.searched_to is None:
             return first_page
-    more = walk.position_of(found[size - 1]) if len(found) > size else stop
+    more = plan.position_of(found[size - 1]) if len(found) > size else stop
     searched_to = stop if len(found) <= size else None
-    # From an empty page, paging back starts with the row at which this page started.
-    back = walk.position_of(found[0]) if found else start and replace(start, closed=not start.closed)
+    # An empty page has no row for its link back. Use this page's start position instead, and flip whether
+    # that row is included, so that paging back neither skips nor repeats it.
+    back = plan.position_of(found[0]) if found else start and replace(start, closed=not start.closed)
     if forward:
         return Page(rows=found[:size], before=start and back, after=more, searched_to=searched_to)
     return Page(rows=found[:size][::-1], before=more, after=back, searched_to=searched_to)
 
 
 def _read_rows(
-    rows: QuerySet[Any], walk: IndexWalk, *, size: int, start: Position | None, forward: bool
+    rows: QuerySet[Any], plan: IndexWalk, *, size: int, start: Position | None, forward: bool
 ) -> tuple[list[Any], Position | None]:
-    """Return up to ``size + 1`` rows, and the position where the scan stopped if it reached its cap."""
-    tracks = [rows.filter(track).order_by(*walk.ordering(forward=forward)) for track in walk.tracks]
+    """Return up to ``size + 1`` rows, where the extra row shows that there is another page.
+
+    Also return the position at which ``MAX_SCANNED_ROWS`` stopped the search, or None if it didn't.
+    """
+    querysets = [rows.filter(each).order_by(*plan.ordering(forward=forward)) for each in plan.tracks]
     if start is not None:
-        tracks = [
-            track.filter(walk.keyset_condition(start, beyond=True, forward=forward)) for track in tracks
+        querysets = [
+            each.filter(plan.keyset_condition(start, beyond=True, forward=forward)) for each in querysets
         ]
     stop = None
-    if walk.unindexed:
-        stop = _find_scan_end(tracks, walk, forward=forward)
+    if plan.unindexed:
+        stop = _find_scan_end(querysets, plan, forward=forward)
         if stop is not None:
-            tracks = [
-                track.filter(walk.keyset_condition(stop, beyond=False, forward=forward)) for track in tracks
+            querysets = [
+                each.filter(plan.keyset_condition(stop, beyond=False, forward=forward)) for each in querysets
             ]
-        tracks = [track.filter(walk.unindexed) for track in tracks]
-    found = _merge_tracks(rows, tracks, walk, size=size + 1, forward=forward) if tracks else []
+        querysets = [each.filter(plan.unindexed) for each in querysets]
+    found = _merge_tracks(rows, querysets, plan, size=size + 1, forward=forward) if querysets else []
     return found, stop
 
 
 def _merge_tracks(
-    rows: QuerySet[Any], tracks: Sequence[QuerySet[Any]], walk: IndexWalk, *, size: int, forward: bool
+    rows: QuerySet[Any], querysets: Sequence[QuerySet[Any]], plan: IndexWalk, *, size: int, forward: bool
 ) -> list[Any]:
-    """Merge the tracks, and return the first ``size`` rows."""
-    if len(tracks) == 1:
-        return list(tracks[0][:size])
-    # Read only the positions first, and then load only the rows that will be shown.
-    positions = _read_positions([track[:size] for track in tracks], walk)
-    positions.sort(key=walk.sort_key, reverse=walk.descending is forward)
+    """Merge several querysets that have the same sort order, and return the first ``size`` rows."""
+    if len(querysets) == 1:
+        return list(querysets[0][:size])
+    # Read only the sort keys from each queryset first, and then load the full rows that will be shown.
+    positions = _read_positions([queryset[:size] for queryset in querysets], plan)
+    positions.sort(key=plan.sort_key, reverse=plan.descending is forward)
     found = {row.pk: row for row in rows.filter(pk__in=[each.pk for each in positions[:size]])}
     shown = [(found[each.pk], each) for each in positions[:size] if each.pk in found]
     for row, position in shown:
-        # A worker may have changed the row between the two queries, so restore the timestamp it sorted by.
-        setattr(row, str(walk.key), position.at)
+        # A worker may have changed the row's timestamp between the two queries. Restore the value that the
+        # row was sorted by, because the links to the neighbouring pages are built from it.
+        setattr(row, str(plan.key), position.at)
     return [row for row, _ in shown]
 
 
-def _find_scan_end(tracks: Sequence[QuerySet[Any]], walk: IndexWalk, *, forward: bool) -> Position | None:
-    """Return the position where the scan must stop, or None if every track ends before its cap.
+def _find_scan_end(querysets: Sequence[QuerySet[Any]], plan: IndexWalk, *, forward: bool) -> Position | None:
+    """Return the position of the last row that this page may examine, or None if it may examine all rows.
 
-    The tracks share ``MAX_SCANNED_ROWS`` equally, and the first track to use up its share stops the scan.
+    Each queryset may contribute an equal share of ``MAX_SCANNED_ROWS``. The result is the first position, in
+    sort order, at which one of them has used up its share.
     """
-    if not tracks:
+    if not querysets:
         return None
-    last = max(1, MAX_SCANNED_ROWS // len(tracks)) - 1
-    ends = _read_positions([track[last : last + 1] for track in tracks], walk)
-    nearest = max if walk.descending is forward else min
-    return nearest(ends, key=walk.sort_key) if ends else None
+    last = max(1, MAX_SCANNED_ROWS // len(querysets)) - 1
+    ends = _read_positions([queryset[last : last + 1] for queryset in querysets], plan)
+    nearest = max if plan.descending is forward else min
+    return nearest(ends, key=plan.sort_key) if ends else None
 
 
-def _read_positions(slices: Sequence[QuerySet[Any]], walk: IndexWalk) -> list[Position]:
-    """Return the positions of the rows in sliced querysets, with one UNION query if the database can."""
-    keys = [rows.values_list(*filter(None, (walk.key, "pk"))) for rows in slices]
+def _read_positions(slices: Sequence[QuerySet[Any]], plan: IndexWalk) -> list[Position]:
+    """Return the sort key of each row in the sliced querysets, with one UNION query if the database can."""
+    keys = [rows.values_list(*filter(None, (plan.key, "pk"))) for rows in slices]
     if connections[keys[0].db].features.supports_slicing_ordering_in_compound and len(keys) > 1:
         keys = [keys[0].union(*keys[1:], all=True)]
-    return [Position(values[0] if walk.key else None, values[-1]) for each in keys for values in each]
+    return [Position(values[0] if plan.key else None, values[-1]) for each in keys for values in each]
 
 
 class FirstPagePaginator(Paginator):  # type: ignore[type-arg] # not generic at run time

@@ -1,4 +1,7 @@
-"""The table of queues, for the overview and the page *Queues*. Use it inside ``Metrics.read``."""
+"""The table of queues with their job counts, for the overview and the Queues page.
+
+Build it inside ``Metrics.read()``, which applies the query timeout and handles database errors.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -26,14 +29,17 @@ class QueueTableBuilder:
     ``jobs_url`` returns the URL of a filtered job list, or "" if the user may not view jobs.
     """
 
-    def __init__(self, figures: Metrics, jobs_url: Callable[[Mapping[str, str]], str]) -> None:
-        self._figures, self._jobs_url = figures, jobs_url
-        self._last_hour = figures.recent_range(60, Span.MINUTE)
-        self._work_by_queue = tally.stats_by_queue(self._last_hour, using=figures.using)
-        self._badges_by_queue = queue_badges(figures)
+    def __init__(self, metrics: Metrics, jobs_url: Callable[[Mapping[str, str]], str]) -> None:
+        self._figures, self._jobs_url = metrics, jobs_url
+        self._last_hour = metrics.recent_range(60, Span.MINUTE)
+        self._work_by_queue = tally.stats_by_queue(self._last_hour, using=metrics.using)
+        self._badges_by_queue = queue_badges(metrics)
 
     def queues(self, others: Iterable[str] = ()) -> list[str]:
-        """Return the queues with jobs or recent activity, plus ``others``. Queues with a badge come first."""
+        """Return the names of the queues with jobs or recent activity, plus the names in ``others``.
+
+        Queues with a warning badge, such as "paused", come first.
+        """
         latest_first = self._figures.queues({*self._work_by_queue.keys() - {OTHER}, *others})
         return sorted(latest_first, key=lambda queue: queue not in self._badges_by_queue)
 
@@ -58,10 +64,10 @@ class QueueTableBuilder:
         )
 
     def _queue_row(self, queue: str, backlog: Backlog) -> list[Any]:
-        figures, work, link = self._figures, self._work_by_queue[queue], partial(self._count_link, queue)
-        due_for = [figures.queue_heads[queue][0]] if backlog.due.value else []
-        limited_for = [each.age for each in figures.lane_waits if each.queue == queue]
-        more_running = figures.running.total() >= ReadBounds().waiting
+        metrics, run_stats, link = self._figures, self._work_by_queue[queue], partial(self._count_link, queue)
+        due_for = [metrics.queue_heads[queue][0]] if backlog.due.value else []
+        limited_for = [each.age for each in metrics.lane_waits if each.queue == queue]
+        more_running = metrics.running.total() >= ReadBounds().waiting
         since = start_of_minute(self._last_hour.start).isoformat(timespec="minutes")
         return [
             name_with_badges(
@@ -72,14 +78,14 @@ class QueueTableBuilder:
             _add_notes_below(link(backlog.limited, waits="limited"), _oldest_age_notes(limited_for)),
             link(backlog.after, waits="after"),
             link(backlog.held, waits="held"),
-            link(BoundedCount(value=figures.running[queue], more=more_running), state=JobState.RUNNING.label),
+            link(BoundedCount(value=metrics.running[queue], more=more_running), state=JobState.RUNNING.label),
             *(
-                link(figures.dead_count(queue, state), state=state.label)
+                link(metrics.dead_count(queue, state), state=state.label)
                 for state in (JobState.DEAD_LETTERED, JobState.QUARANTINED)
             ),
             _add_notes_below(
-                link(BoundedCount(value=work.done), state=JobState.SUCCEEDED.label, since=since),
-                _run_time_notes(work),
+                link(BoundedCount(value=run_stats.done), state=JobState.SUCCEEDED.label, since=since),
+                _run_time_notes(run_stats),
             ),
         ]
 
@@ -88,10 +94,10 @@ class QueueTableBuilder:
         return format_html('<span class="bw-zero">{}</span>', link) if number == BoundedCount() else link
 
 
-def name_with_badges(queue: str, words: Iterable[str]) -> str:
-    """Return a queue's name, and its badges below."""
+def name_with_badges(queue: str, badge_names: Iterable[str]) -> str:
+    """Render a queue's name, with its warning badges (such as "paused") below it."""
     badges = format_html_join(
-        " ", "{}", ((display.badge(BADGE_LABELS[word], badge_colour(word)),) for word in words)
+        " ", "{}", ((display.badge(BADGE_LABELS[name], badge_colour(name)),) for name in badge_names)
     )
     return _add_notes_below(queue, [badges])
 
@@ -106,10 +112,10 @@ def _oldest_age_notes(ages: list[float]) -> list[str]:
     return [_("oldest %(time)s") % {"time": format_duration(max(0, *ages))}] if ages else []
 
 
-def _run_time_notes(work: tally.RunStats) -> list[str]:
-    if not work.buckets.total():
+def _run_time_notes(run_stats: tally.RunStats) -> list[str]:
+    if not run_stats.buckets.total():
         return []
     return [
-        _("%(time)s on average") % {"time": format_duration(work.seconds / work.buckets.total())},
-        _("95 %% under %(time)s") % {"time": format_duration(percentile(work.buckets, 0.95))},
+        _("%(time)s on average") % {"time": format_duration(run_stats.seconds / run_stats.buckets.total())},
+        _("95 %% under %(time)s") % {"time": format_duration(percentile(run_stats.buckets, 0.95))},
     ]

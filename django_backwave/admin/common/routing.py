@@ -1,4 +1,7 @@
-"""Routes a request to another jobs database, without moving its queries for users and permissions."""
+"""Routes an admin request's job queries to a chosen database, such as a shard.
+
+Queries for users, sessions and permissions keep going to the database that they would use anyway.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,19 +15,20 @@ from django.db.models import Model
 
 from django_backwave import conf, shards
 
-#: The apps for authentication, permissions and the admin log. Their routing must not change.
+#: The apps for authentication, permissions and the admin log. ``using_database`` never reroutes their models.
 _AUTH_APPS = {"admin", "auth", "contenttypes", "sessions", "sites"}
 
-#: Inside ``using_database``, a 1-tuple with the earlier ``conf.block_database`` (which may be None).
-#: Otherwise None.
+#: The database alias that was selected before ``using_database`` began, for ``original_routing`` to restore.
+#: The alias may be None, so it is wrapped in a 1-tuple. A plain None means "not inside ``using_database``".
 _original_choice: ContextVar[tuple[str | None] | None] = ContextVar("backwave_admin_before", default=None)
 
 
 class _AdminRouter:
-    """A database router that is active only inside ``using_database``.
+    """Inside ``using_database``, routes jobs to the chosen database, and users to their original one.
 
-    A project's router may send every model to ``current_shard()``, where the same user id belongs to another
-    user. Loading the user beforehand is not enough, because a project's ModelAdmin may query groups later.
+    A project's router may send every model to ``current_shard()``. In another shard, the logged-in user's id
+    could belong to a different user, with different permissions. Loading the user beforehand would not be
+    enough, because a project's ModelAdmin may query the user's groups later.
     """
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
@@ -33,7 +37,7 @@ class _AdminRouter:
     def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
         return self._route(router.db_for_write, model, hints)
 
-    def _route(self, ask: Any, model: type[Model], hints: dict[str, Any]) -> str | None:
+    def _route(self, choose_database: Any, model: type[Model], hints: dict[str, Any]) -> str | None:
         if _original_choice.get() is None:
             return None
         if model._meta.app_label == "django_backwave":
@@ -41,10 +45,10 @@ class _AdminRouter:
         if (
             model._meta.app_label in _AUTH_APPS
             or issubclass(model, AbstractBaseUser | AbstractBaseSession)
-            or isinstance(hints.get("instance"), AbstractBaseUser)  # user.profile
+            or isinstance(hints.get("instance"), AbstractBaseUser)  # a relation, such as user.profile
         ):
             with original_routing():
-                return str(ask(model, **hints))
+                return str(choose_database(model, **hints))
         return None
 
 

@@ -34,24 +34,25 @@ _WORD_END = r"(?![0-9a-z]|\.[0-9]|-(?:[0-9a-f]{4}-){0,2}[0-9a-f]{12})"
 
 
 def search_condition(typed: str, *, secrets: bool) -> Q:
-    """Return the condition that a job contains the phrase or all its words, or an empty Q for unusable input.
+    """Return the condition that a job contains the typed phrase, or each of its words.
 
-    Without ``secrets``, the permission to see payloads, only the name is searched.
+    ``secrets`` says whether the user may see payloads. If not, only job names are searched. For input that
+    is empty, too long or contains a NUL character, the result is an empty Q.
     """
     text = clean_input(typed).removeprefix("#")
     if not 0 < len(text) <= MAX_SEARCH_LENGTH or "\0" in text:
         return Q()
 
-    def having(word: str) -> Q:
+    def contains_word(word: str) -> Q:
         return (
             _contains_word("name", word) | _payload_key_or_tag_contains(word)
             if secrets
             else _contains_word("name", word)
         )
 
-    found = [having(each) for each in _stored_spellings(text)]
+    found = [contains_word(each) for each in _stored_spellings(text)]
     if 1 < len(words := text.split()) <= MAX_SEARCH_WORDS:
-        found.append(reduce(and_, (having(word.removeprefix("#") or word) for word in words)))
+        found.append(reduce(and_, (contains_word(word.removeprefix("#") or word) for word in words)))
     return reduce(or_, found)
 
 
@@ -67,8 +68,9 @@ def _stored_spellings(text: str) -> list[str]:
 
 def _payload_key_or_tag_contains(text: str) -> Q:
     stored, tag, payload = encode_json(text)[1:-1], Word.parse(text), select_raw_text("payload")
-    # A Celery task's payload starts with a truncated repr of its arguments. The full arguments are in the
-    # message body, JSON-encoded three times. Skip the headers in between, whose numbers would match too.
+    # A Celery task's payload has a truncated repr of its arguments, then the message's headers, and then the
+    # message's body, in which the full arguments are JSON-encoded three times. Search the repr and the body,
+    # but not the headers, whose ids and numbers would give false matches.
     in_body = encode_json(json.dumps(json.dumps(text)[1:-1])[1:-1])[1:-1]
     beginning = Substr(payload, 1, StrIndex(payload, Value('"message":"')))
     body = Substr(payload, StrIndex(payload, Value(r"\"body\":")))
@@ -77,7 +79,7 @@ def _payload_key_or_tag_contains(text: str) -> Q:
     tags = Tag.objects.filter(
         _contains_word("value", text) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
     )
-    # Avoid EXISTS, for which PostgreSQL may read the tags of all jobs.
+    # Use a subquery with LIMIT 1 in place of EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))
     return of_job | of_task | _contains_word("key", text) | is_tagged
 
@@ -85,24 +87,28 @@ def _payload_key_or_tag_contains(text: str) -> Q:
 def _contains_word(column: Any, text: str) -> Q:
     """Return the condition that a column contains ``text`` as a whole word, ignoring case."""
     lowered = Lower(column, output_field=TextField())
-    # LIKE is much faster than a regex, so it filters the rows first.
+    # LIKE is much faster than a regex, so first narrow the rows with a LIKE on the longest alphanumeric run.
     part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
     return Q(Contains(lowered, part)) & Q(Regex(lowered, _word_pattern(text)))
 
 
 def _word_pattern(text: str) -> str:
-    """Return the regex for a word in a lowercased column. Some databases lowercase only ASCII letters."""
+    """Return a regex that matches ``text`` as a whole word in a lowercased column.
+
+    Some databases lowercase only ASCII letters, so the regex accepts other letters in either case.
+    """
     first = re.split("[^0-9A-Za-z]", text)[0].lower()
     rest = "".join(map(_character_pattern, text[len(first) :]))
     after = _WORD_END if text[-1].isascii() and text[-1].isalnum() else ""
-    # The pattern must start with literal text, so the lookbehind for the boundary follows the first letters.
-    # A lookbehind has a maximum length, so it covers at most 100 of them.
+    # MySQL aborts a regex that backtracks too much, so the pattern starts with the word's first letters, and
+    # only then checks for a word boundary before them, with a lookbehind. Databases limit the length of a
+    # lookbehind, so the check comes after at most 100 letters.
     return (first[:100] + _WORD_START.format(first[:100]) + first[100:] if first else "") + rest + after
 
 
-def _character_pattern(letter: str) -> str:
-    if letter == "=":  # the list shows an argument as order_id=4711
+def _character_pattern(character: str) -> str:
+    if character == "=":  # the list shows order_id=4711, but the stored JSON has "order_id":4711
         return '(?:=|":"?)'
-    cases = {letter.lower()} if letter.isascii() else {letter, letter.lower(), letter.upper()}
-    # Use alternatives, not a character class, because MariaDB compares bytes.
+    cases = {character.lower()} if character.isascii() else {character, character.lower(), character.upper()}
+    # Write (?:ä|Ä) and not [äÄ], because MariaDB would match the bytes in a character class one by one.
     return re.escape(min(cases)) if len(cases) == 1 else f"(?:{'|'.join(sorted(cases))})"

@@ -45,7 +45,8 @@ def handle_lock_timeout(view: Callable[..., Any], site: AdminSite) -> Callable[.
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
-            # Under ATOMIC_REQUESTS, the lock must be taken before the session and the user are read.
+            # SQLite waits for its write lock only if the transaction has read nothing yet. Under
+            # ATOMIC_REQUESTS, take the lock now, before the view reads the session and the user.
             if request.method == "POST":
                 take_sqlite_write_lock(jobs_database())
             return view(request, *args, **kwargs)

@@ -11,18 +11,19 @@ from django_backwave.models import JobSequence, Key, Latch, Limit, Outgoing, Sch
 from django_backwave.monitoring.reads import empty_tables
 from django_backwave.store.database.timeouts import time_limit
 
-#: A project uses a feature if its table has a row.
+#: The models of the optional features. A feature counts as used if its model's table has any row.
 _FEATURE_MODELS: tuple[type[Model], ...] = (JobSequence, Key, Latch, Limit, Outgoing, Schedule, Tag)
 
 #: The timeout of the query that looks for empty tables.
 _TIMEOUT_SECONDS = 0.5
 
-#: The last result for each database. Other apps' admin pages reuse it, so that they make no extra query.
+#: For each database, the models whose tables were empty at the last check. The admin pages of other apps
+#: build their menu from this cache, so that BackWave adds no query to them.
 _unused_by_database: dict[str, set[type[Model]]] = {}
 
 
 def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
-    """Whether the feature of a model's table is known to be unused."""
+    """Whether the optional feature that this model belongs to is known to be unused (its table is empty)."""
     using, state = jobs_database(), vars(request)
     # Use only a connection that is already open, so the admin index never waits for an unreachable database.
     is_open = connections[using].connection is not None

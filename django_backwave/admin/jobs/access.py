@@ -21,7 +21,7 @@ else:
     job_rows = lazy_module("admin.jobs.list_cells")
     operations = lazy_module("admin.jobs.operations")
 
-#: The columns that need ``view_payload``. They can also be large, so lists never load them.
+#: The job fields that only users with ``view_payload`` may see. They can be large, so lists defer them.
 _SECRET_FIELDS = ("payload", "output", "cause", "headers")
 
 
@@ -36,7 +36,10 @@ class BaseJobAdmin(ReadOnlyAdmin):
         return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET_FIELDS)
 
     def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.RowDetails]:
-        """Return the extra data for list rows. Secrets are included only for jobs that the user may open."""
+        """Load each job's arguments, last error and reason for waiting, for its row in a list.
+
+        Arguments and error messages need ``view_payload``, and the permission to open that job's page.
+        """
         secrets = request.user.has_perm(VIEW_PAYLOAD)
         return job_rows.load_row_details(
             jobs,
@@ -46,27 +49,30 @@ class BaseJobAdmin(ReadOnlyAdmin):
         )
 
     def filters_by_phase(self, request: HttpRequest) -> bool:
-        """Whether the ``state`` parameter accepts phases. A project's replacement for StateFilter may not."""
+        """Whether ``?state=`` also accepts the phases of ready jobs: due, retrying and scheduled.
+
+        It does unless the project has replaced StateFilter with a custom filter.
+        """
         return StateFilter in self.get_list_filter(request)
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may cancel."""
+        """Whether the user may cancel jobs."""
         return operations.CANCEL.is_permitted(request)
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may requeue."""
+        """Whether the user may requeue jobs."""
         return operations.REQUEUE.is_permitted(request)
 
     def has_discard_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may discard: whoever may cancel, because a discarded job ends cancelled."""
+        """Whether the user may discard jobs. This takes the cancel permission, as a discard cancels a job."""
         return self.has_cancel_permission(request)
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may reschedule jobs and change them."""
+        """Whether the user may reschedule jobs, or change their priority and queue."""
         return request.user.has_perm(OPERATE_PERMISSION)
 
     def allows(self, request: HttpRequest, operation: operations.Operation) -> bool:
-        """Whether the user may perform an operation, according to the overridable methods above."""
+        """Whether the user may perform an operation, according to its ``has_*_permission()`` method."""
         if operation is operations.DISCARD:
             return self.has_discard_permission(request)
         if operation.permission == operations.CANCEL.permission:
@@ -76,7 +82,10 @@ class BaseJobAdmin(ReadOnlyAdmin):
         return self.has_operate_permission(request)
 
     def visible(self, request: HttpRequest) -> Q:
-        """Return the condition for the visible jobs. It is empty unless ``get_queryset`` is overridden."""
+        """Return the condition that selects the jobs this user may see.
+
+        The result is an empty Q, meaning all jobs, unless a subclass overrides ``get_queryset``.
+        """
         if type(self).get_queryset is BaseJobAdmin.get_queryset:
             return Q()
         return Q(pk__in=self.get_queryset(request).order_by().values("pk"))

@@ -1,4 +1,4 @@
-"""A job's attempts on its page, each with its error and its log."""
+"""The section of a job's detail page that shows its attempts, each with its error and its log."""
 
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -21,10 +21,10 @@ from django_backwave.features.logs import reads, text
 from django_backwave.models import Attempt, Job
 from django_backwave.store.reads import lookups
 
-#: How often an open page polls while its job is running or about to start.
+#: How often the browser refreshes a job's latest attempt while the job is running or about to start.
 FAST_POLL_SECONDS = 2
 
-#: How often an open page polls while its job waits.
+#: How often the browser refreshes a job's latest attempt while the job is waiting.
 SLOW_POLL_SECONDS = 10
 
 _LOG_LEVEL_TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
@@ -48,7 +48,8 @@ class AttemptDisplay:
 class AttemptsSection:
     """A job's attempts, ready for the template.
 
-    The page polls for ``latest`` every ``every`` seconds, and reloads when ``stage`` changes.
+    The browser refreshes the ``latest`` attempt at an interval of ``every`` seconds, or never if that is
+    None. ``stage`` is the job's state and attempt number; when it changes, the whole page is reloaded.
     """
 
     latest: AttemptDisplay | None
@@ -60,7 +61,10 @@ class AttemptsSection:
 def load_attempts(
     job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS
 ) -> AttemptsSection:
-    """Read the newest attempts. Without ``secrets``, no messages, tracebacks and logs are read."""
+    """Load a job's newest attempts for display.
+
+    Error messages, tracebacks and logs are read only if ``secrets`` is true (the user may see payloads).
+    """
     history = {
         each.number: each for each in lookups.attempt_history(job.pk, secrets=secrets, most=most, using=using)
     }
@@ -115,7 +119,8 @@ def _explain_missing_log(ended: Attempt | None, *, secrets: bool) -> Any:
 def _poll_interval(job: Job, now: datetime) -> int | None:
     if conf.log_storage_mode() == "off":
         return None
-    if job.finished_at is not None:  # poll briefly: the last log lines are written just after the outcome
+    # Keep refreshing for a few seconds after the job ends, because its last log lines are written after that.
+    if job.finished_at is not None:
         return (
             FAST_POLL_SECONDS if 0 <= seconds_between(job.finished_at, now) < 2 * FAST_POLL_SECONDS else None
         )

@@ -57,13 +57,14 @@ from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
 from django_backwave.store.operate import bulk as store
 
-#: The maximum number of batches that one request changes.
+#: The maximum number of batches of jobs that one request changes, before it asks the user to continue.
 MAX_BATCHES = 5
 
-#: The maximum number of scans in one request, including scans that find no matching job.
+#: The maximum number of searches for the next batch in one request. Unlike ``MAX_BATCHES``, this also counts
+#: searches that find no matching job, so that a request ends in time even if matches are rare.
 MAX_SCANS = 40
 
-#: The checkboxes whose values are carried over from one request to the next.
+#: The confirmation form's checkboxes. They keep their values when the user continues with more batches.
 _CHECKBOXES = ("keep_failures", "spare_outdated", "spare_cancelled", "done")
 
 #: The filters that bulk operations support, each with its label. Any other filter disables the operations.
@@ -118,9 +119,9 @@ def operation_links(model_admin: BaseJobAdmin, request: HttpRequest) -> list[tup
     query = request.GET.copy()
     for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
         query.pop(name, None)
-    if (chosen := _parse_selection(query, request, model_admin)) is None:
+    if (selection := _parse_selection(query, request, model_admin)) is None:
         return []
-    state = JobState.WAITING if query.get("waits") else chosen.state
+    state = JobState.WAITING if query.get("waits") else selection.state
     offers = (
         (CANCEL, _("Cancel all…"), state is None or not state.is_terminal),
         (REQUEUE, _("Requeue all…"), state is None or state in REQUEUEABLE),
@@ -139,7 +140,7 @@ def bulk_operation_view(
     """Ask for confirmation on GET. On POST, run a few batches, and offer to continue if jobs remain."""
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
-    if (chosen := _parse_selection(request.GET, request, model_admin)) is None:
+    if (selection := _parse_selection(request.GET, request, model_admin)) is None:
         raise BadRequest(
             f"Only valid filters by {', '.join(SUPPORTED_FILTERS)} can select all matching jobs."
         )
@@ -147,25 +148,25 @@ def bulk_operation_view(
         if operation is CANCEL and _has_uuid_order_bug(connections[jobs_database()]):
             text = _("This MariaDB release will miss some jobs. Upgrade it, or use cancel_matching().")
             messages.warning(request, text)
-        start, total = _start_id_and_count(operation, chosen)
-        return _render_page(request, model_admin, operation, chosen, total=total, before=start)
+        start, total = _start_id_and_count(operation, selection)
+        return _render_page(request, model_admin, operation, selection, total=total, before=start)
     counts, before = _read_progress(request.POST, operation)
     try:
-        step = _batch_function(request, operation, chosen)
+        run_batch = _batch_function(request, operation, selection)
     except ValidationError as error:
         messages.error(request, " ".join(error.messages))
         return _render_page(
             request,
             model_admin,
             operation,
-            chosen,
-            total=_start_id_and_count(operation, chosen)[1],
+            selection,
+            total=_start_id_and_count(operation, selection)[1],
             before=before,
         )
-    results, before = _run_batches(request, operation, step, before)
+    results, before = _run_batches(request, operation, run_batch, before)
     counts += Counter(results.values())
     if before is not None:
-        return _render_page(request, model_admin, operation, chosen, counts=counts, before=before)
+        return _render_page(request, model_admin, operation, selection, counts=counts, before=before)
     spared = [_("cancelled and expired jobs left out")] if "spare_cancelled" in request.POST else []
     report_counts(
         request, operation, counts, describe_counts(operation, counts) + spared or [_("Nothing matched.")]
@@ -176,23 +177,28 @@ def bulk_operation_view(
 
 
 def _has_uuid_order_bug(connection: Any) -> bool:
-    """Whether the server sorts UUIDs by their last bytes (MDEV-29959), so that new ids don't sort last."""
+    """Whether this is a MariaDB release that sorts UUIDs by their last bytes (bug MDEV-29959).
+
+    "Cancel all" relies on newer ids sorting after older ones, so it misses some jobs on such a server.
+    """
     version = connection.mysql_version if getattr(connection, "mysql_is_mariadb", False) else ()
     return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
 
 
 def _batch_function(
-    request: HttpRequest, operation: Operation, chosen: _Selection
+    request: HttpRequest, operation: Operation, selection: _Selection
 ) -> Callable[..., store.BatchResult]:
     """Return a function that runs the operation on one batch. Raises ValidationError for an invalid form."""
     options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
     if operation is CANCEL:
-        return partial(store.cancel_step, chosen.where, **options)
-    options["state"] = chosen.state
+        return partial(store.cancel_step, selection.where, **options)
+    options["state"] = selection.state
     if operation is DISCARD:
-        return partial(store.discard_step, chosen.where, **parse_discard_form(request.POST), **options)
+        return partial(store.discard_step, selection.where, **parse_discard_form(request.POST), **options)
     spared = Q(state=JobState.CANCELLED.value) if "spare_cancelled" in request.POST else Q()
-    return partial(store.requeue_step, chosen.where & ~spared, **parse_requeue_form(request.POST), **options)
+    return partial(
+        store.requeue_step, selection.where & ~spared, **parse_requeue_form(request.POST), **options
+    )
 
 
 def _run_batches(
@@ -201,17 +207,20 @@ def _run_batches(
     run_batch: Callable[..., store.BatchResult],
     before: UUID | None,
 ) -> tuple[dict[UUID, Enum], UUID | None]:
-    """Run one request's batches. Return their results and the id to continue from, or None if finished."""
+    """Run as many batches as one request may.
+
+    Return the result for each job, and the id from which the next request continues (None if finished).
+    """
     results: dict[UUID, Enum] = {}
     batches = scans = 0
     while batches < MAX_BATCHES and scans < MAX_SCANS:
-        step = run_batch(before=before)
-        write_admin_log(request, operation, step.results)
-        results |= step.results
-        before = step.before
+        batch = run_batch(before=before)
+        write_admin_log(request, operation, batch.results)
+        results |= batch.results
+        before = batch.before
         if before is None:
             break
-        if step.results:
+        if batch.results:
             batches += 1
         scans += 1
     return results, before
@@ -221,7 +230,7 @@ def _render_page(
     request: HttpRequest,
     model_admin: BaseJobAdmin,
     operation: Operation,
-    chosen: _Selection,
+    selection: _Selection,
     *,
     total: store.MatchCount | None = None,
     counts: Counter[Enum] | None = None,
@@ -236,7 +245,7 @@ def _render_page(
         "opts": model_admin.opts,
         "media": model_admin.media,
         **model_admin.database_context(),
-        "filters": chosen.filter_labels,
+        "filters": selection.filter_labels,
         "total": total and _describe_count(total),
         "verb": operation.verb,
         "jobs": confirm.job_rows(request, model_admin, total.examples) if total else [],
@@ -247,8 +256,8 @@ def _render_page(
         if counts
         else {},
         "before": before,
-        "cancelled": _describe_cancelled_count(chosen)
-        if total and operation is REQUEUE and chosen.state is None
+        "cancelled": _describe_cancelled_count(selection)
+        if total and operation is REQUEUE and selection.state is None
         else "",
         "ticked": [name for name in _CHECKBOXES if name in request.POST],
         "note": request.POST.get("note", "").replace("\0", ""),
@@ -260,7 +269,7 @@ def _render_page(
 
 
 def _read_progress(form: QueryDict, operation: Operation) -> tuple[Counter[Enum], UUID | None]:
-    """Return the counts and the position that earlier requests left in the form's hidden fields."""
+    """Return the result counts so far and the id to continue from, from the form's hidden fields."""
     try:
         counts = Counter({result: int(form.get(result.name) or 0) for result in operation.result_messages})
         before = UUID(str(form["before"])) if form.get("before") else None
@@ -292,10 +301,10 @@ def _parse_selection(query: QueryDict, request: HttpRequest, model_admin: BaseJo
             where, values[name] = where & spec.condition(value), value
     if values.get("state") in PHASES and not model_admin.filters_by_phase(request):
         return None
-    words = [
+    labels = [
         (SUPPORTED_FILTERS[name][1], _describe_filter_value(name, value)) for name, value in values.items()
     ]
-    return _Selection(where, STATES.get(values.get("state", "")), words)
+    return _Selection(where, STATES.get(values.get("state", "")), labels)
 
 
 def _describe_filter_value(name: str, value: str) -> Any:
@@ -311,19 +320,23 @@ def _describe_filter_value(name: str, value: str) -> Any:
     return value
 
 
-def _start_id_and_count(operation: Operation, chosen: _Selection) -> tuple[UUID, store.MatchCount]:
-    """Return the id to start from and the number of matching jobs. Jobs that match later are left alone."""
+def _start_id_and_count(operation: Operation, selection: _Selection) -> tuple[UUID, store.MatchCount]:
+    """Return the id at which the operation starts, and the number of jobs that match now.
+
+    The start id excludes jobs that are enqueued (for a cancel) or that end (otherwise) after this moment.
+    So the operation doesn't reach newer jobs than those that the user has confirmed.
+    """
     using = jobs_database()
     if operation is CANCEL:
-        return new_id(), store.count(chosen.where & store.CANCELLABLE, using=using)
+        return new_id(), store.count(selection.where & store.CANCELLABLE, using=using)
     start = store.initial_requeue_bookmark(using=using)
     count = store.count_requeueable if operation is REQUEUE else store.count_discardable
-    return start, count(chosen.where, state=chosen.state, using=using)
+    return start, count(selection.where, state=selection.state, using=using)
 
 
-def _describe_cancelled_count(chosen: _Selection) -> str:
+def _describe_cancelled_count(selection: _Selection) -> str:
     """Describe how many of the selected jobs were cancelled or expired, or return "" if there are none."""
-    where = chosen.where & store.STOPPED
+    where = selection.where & store.STOPPED
     found = store.count_requeueable(where, state=JobState.CANCELLED, using=jobs_database())
     return _describe_count(found) if found.number or not found.exact else ""
 

@@ -1,4 +1,4 @@
-"""The confirmation page for a discard, "Run again", "Run now", or a requeue of old generations."""
+"""The page that confirms a discard, "Run again", "Run now", or the requeue of a job with a reused key."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ def confirmation_page(
     hidden: Collection[tuple[str, Any]] = (),
     old: Table | None = None,
 ) -> HttpResponse:
-    """Show the jobs and the operation's effect. The form posts to the same URL, with the ``hidden`` values.
+    """Render the page that lists the jobs, explains the operation's effect and asks for confirmation.
 
-    ``old`` is the table of the selected jobs whose key has a newer job.
+    The form posts to the current URL, with the ``hidden`` fields. ``old`` is a table of those selected jobs
+    whose unique key has since been used by a newer job.
     """
     count = len(job_ids)
     if operation is DISCARD:

@@ -1,4 +1,4 @@
-"""The contents of a job's page."""
+"""Collects what the admin's detail page shows about a job."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -39,7 +39,7 @@ LabelledValues = list[tuple[str, Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobPage:
-    """All parts of the page, ready for the template."""
+    """The contents of a job's detail page, ready for the template."""
 
     state: SafeString
     reasons: list[Reason]
@@ -68,8 +68,8 @@ def build_job_page(
 ) -> JobPage:
     """Read a job's related rows, and build the contents of its detail page.
 
-    Without ``secrets``, the permission to see payloads, neither arguments nor headers, tags, output, cause,
-    messages, tracebacks and logs are read from the database.
+    ``secrets`` says whether the user may see payloads. If not, the job's arguments, headers, tags, output,
+    cause, error messages, tracebacks and logs are not even read from the database.
     """
     state = display.state_of(job)
     reasons = redact_reasons(explain_job(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
@@ -120,12 +120,15 @@ def describe_run_time(job: Any, now: datetime, *, is_discarded: bool = False) ->
 
 
 def redact_reasons(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
-    """Redact reasons for this user: only operators may see which connection has locked a job."""
+    """Remove details from the explanations of ``why()`` that this user may not see.
+
+    Only operators may see which database connection holds the lock on a job.
+    """
     return [build_reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
 def _redact_hidden_job(original: Reason, visible: Q, using: str) -> Reason:
-    """Replace a reason that names a job which the project's ``get_queryset`` hides from the user."""
+    """Return a generic explanation in place of one that names a job which this user may not see."""
     ids = [original.values[name] for name in ("job", "child") if name in original.values]
     if visible and ids and Job.objects.using(using).filter(~visible, pk__in=ids).exists():
         return replace(build_reason("hidden"), act=original.act)
@@ -186,7 +189,10 @@ def _sequence_rows(job: Job, site: str) -> LabelledValues:
 
 
 def _progress_rows(job: Job, now: datetime, *, secrets: bool) -> LabelledValues:
-    """Return the rows for the handler's latest progress. The message needs ``secrets``, like the output."""
+    """Return the table rows for the progress that the handler last reported.
+
+    The progress message may contain private data, so it is shown only if ``secrets`` is true.
+    """
     progress = Progress.read(job.progress)
     if progress is None:
         return []
@@ -219,7 +225,7 @@ def worker_last_seen(worker: Worker | None, now: datetime) -> SafeString | str:
 
 
 def _render_cause(job: Job, latest: attempts.AttemptDisplay | None) -> Any:
-    """Return the job's cause, unless that only repeats the error of its latest attempt."""
+    """Render the stored reason why the job ended, unless it only repeats the latest attempt's error."""
     error = short_class_name(latest.error_class) if latest else ""
     is_repeated = error and job.cause.partition(": ")[0] == error
     return display.text_block(job.cause) if job.cause and not is_repeated else ""

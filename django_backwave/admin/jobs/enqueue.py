@@ -1,4 +1,4 @@
-"""The page that enqueues a job by hand: with new arguments, or starting from those of another job."""
+"""The admin page that enqueues a job by hand, with new arguments or with a copy of another job's."""
 
 import hashlib
 from collections.abc import Iterator
@@ -41,9 +41,11 @@ from django_backwave.store.reads import lookups
 ENQUEUE_PERMISSION = "django_backwave.enqueue_job"
 
 
-def enqueue_view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
+def enqueue_view(
+    job_admin: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None
+) -> HttpResponse:
     """Show the enqueue form, either empty or prefilled from an existing job, and enqueue on a valid POST."""
-    source = _get_source_job(jobs, request, object_id)
+    source = _get_source_job(job_admin, request, object_id)
     context: dict[str, Any] = {"names": schedulable_job_names()}
     if name := source.name if source else request.GET.get("job"):
         try:
@@ -59,7 +61,7 @@ def enqueue_view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | Non
                 if form.is_valid():
                     command = _build_command(task, form, inherited)
                     if not form.has_untyped_input or request.POST.get("seen") == command.digest:
-                        return _enqueue_and_redirect(jobs, request, task, command, source)
+                        return _enqueue_and_redirect(job_admin, request, task, command, source)
                     text = display.render_call(name, decode_json(command.job.payload))
                     call = {"text": text, "digest": command.digest}
             except (InvalidJob, KeyConflict) as error:
@@ -68,17 +70,17 @@ def enqueue_view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | Non
                 "form": form,
                 "call": call,
                 "task": task,
-                "source": source and job_link(source.pk, jobs.admin_site.name),
+                "source": source and job_link(source.pk, job_admin.admin_site.name),
                 "warnings": list(_enqueue_warnings(task, source)),
             }
-    return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
+    return job_admin.render(request, "enqueue", _("Enqueue a job"), **context)
 
 
-def _get_source_job(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
+def _get_source_job(job_admin: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
     """Return the job to copy, if any. Raises PermissionDenied or Http404."""
-    source: Job | None = None if object_id is None else jobs.get_object(request, unquote(object_id))
+    source: Job | None = None if object_id is None else job_admin.get_object(request, unquote(object_id))
     needed = [ENQUEUE_PERMISSION] if object_id is None else [ENQUEUE_PERMISSION, VIEW_PAYLOAD]
-    if not (request.user.has_perms(needed) and jobs.has_view_permission(request, source)):
+    if not (request.user.has_perms(needed) and job_admin.has_view_permission(request, source)):
         raise PermissionDenied
     if object_id is not None and source is None:
         raise Http404
@@ -86,7 +88,10 @@ def _get_source_job(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | 
 
 
 def _resolve_task(name: str, source: Job | None) -> BackWaveTask:
-    """Return the task, bound to the database of this site. Raises InvalidJob."""
+    """Return the task with this job name, set to enqueue in this admin site's database.
+
+    If ``source`` is given, the task takes its options from that job. Raises InvalidJob.
+    """
     task = find_schedulable_task(name)
     if task.is_celery:
         text = _("%(name)s is a Celery task, which this form can't send. Use: celery call %(name)s")
@@ -95,7 +100,8 @@ def _resolve_task(name: str, source: Job | None) -> BackWaveTask:
     if source is None:
         return task
     options = {option: getattr(source, field) for option, field in OPTIONS.items()}
-    if source.sequence and task.sequence is None:  # the sequence was set with ``using()``
+    # The task declares no sequence, so the original job got its sequence from ``using()``. Keep that one.
+    if source.sequence and task.sequence is None:
         options["sequence"] = FixedKey(source.sequence)
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
@@ -131,7 +137,8 @@ def _build_command(
     command = task.prepare(*form.call.args, **form.call.kwargs).command()
     if command.job.sequence and inherited.get("after"):
         raise InvalidJob(_("That job has parents, which a job in a sequence can't have."))
-    # The command's own digest includes the headers, whose trace id would differ on a second submission.
+    # Hash the typed input, in place of using ``command.digest``. That digest includes the headers, whose
+    # trace id changes with each request, so a second submission would not be recognized as a repeat.
     typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
     job_id = UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16))
@@ -139,23 +146,29 @@ def _build_command(
 
 
 def _enqueue_and_redirect(
-    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, command: EnqueueCommand, source: Job | None
+    job_admin: ReadOnlyAdmin,
+    request: HttpRequest,
+    task: BackWaveTask,
+    command: EnqueueCommand,
+    source: Job | None,
 ) -> HttpResponse:
     """Enqueue the job, unless the form was already submitted, and redirect to the job's page."""
     using, backend, new = jobs_database(), backend_for(task), command.job
-    if source is not None:  # a copy works for the source's tenant, so it keeps those headers and tags
+    if source is not None:  # copy the original's headers and tags, which may say which tenant the job is for
         tags = {*new.tags, *((each.key, each.value) for each in lookups.tags_of(source.pk, using=using))}
         new = new._replace(headers=source.headers and encode_json(source.headers), tags=tuple(sorted(tags)))
     try:
-        landed, now = manual_enqueue.enqueue(command._replace(job=new), actor=actor_of(request), using=using)
+        enqueued, now = manual_enqueue.enqueue(
+            command._replace(job=new), actor=actor_of(request), using=using
+        )
     except Refused as refused:
         if refused.landed.admission is Admission.UNLATCHED:
             text = _("The job %(job)s has this key, but other parents. Cancel it, or wait for its end.")
             raise InvalidJob(text % {"job": refused.landed.job_id}) from None
         raise key_results.conflict_error(backend, task, [new], refused, using=using) from None
-    if now and landed.admission in key_results.WRITING_ADMISSIONS:
-        backend.signal_enqueued([backend.get_result(id_with_database(str(landed.job_id), using))])
-    result = manual_enqueue.describe_result(new, landed)
+    if now and enqueued.admission in key_results.WRITING_ADMISSIONS:
+        backend.signal_enqueued([backend.get_result(id_with_database(str(enqueued.job_id), using))])
+    result = manual_enqueue.describe_result(new, enqueued)
     texts = {
         "enqueued": _("The job is enqueued."),
         "changed": _("A job with the same key was waiting. It has been replaced."),
@@ -165,9 +178,9 @@ def _enqueue_and_redirect(
     messages.add_message(
         request, messages.SUCCESS if result == "enqueued" else messages.WARNING, texts[result]
     )
-    job, site = jobs.get_object(request, str(landed.job_id)), jobs.admin_site.name
-    if job is None or not jobs.has_view_permission(request, job):
+    job, site = job_admin.get_object(request, str(enqueued.job_id)), job_admin.admin_site.name
+    if job is None or not job_admin.has_view_permission(request, job):
         return HttpResponseRedirect(admin_url("job_changelist", site=site))
     if now and result != "job exists":
-        jobs.log_change(request, job, texts[result])
+        job_admin.log_change(request, job, texts[result])
     return HttpResponseRedirect(admin_url("job_change", job.pk, site=site))

@@ -1,4 +1,7 @@
-"""Detects whether a project's admin hides some jobs from a user, who then must not see overall metrics."""
+"""Detects whether a project's admin hides some jobs from a user.
+
+Such a user must not see the metrics, because they count the hidden jobs too.
+"""
 
 from django.contrib.admin.sites import all_sites
 from django.core.exceptions import PermissionDenied
@@ -10,16 +13,18 @@ from django_backwave.models import Job
 
 
 def hides_jobs(request: HttpRequest) -> bool:
-    """Whether a custom ``get_queryset`` filters the jobs for this user, on any site that they may access."""
+    """Whether an overridden ``get_queryset`` hides jobs from this user, on any admin site they can use."""
     mains = {main_site_of(site) for site in all_sites}  # shard sites are copies of a main site
     sites = [site for site in mains if site.is_registered(Job) and site.has_permission(request)]
-    pages = [site.get_model_admin(Job) for site in sites]
+    job_admins = [site.get_model_admin(Job) for site in sites]
     try:
         queries = [
-            page.get_queryset(request).query
-            for page in pages
-            if type(page).get_queryset is not BaseJobAdmin.get_queryset
+            job_admin.get_queryset(request).query
+            for job_admin in job_admins
+            if type(job_admin).get_queryset is not BaseJobAdmin.get_queryset
         ]
-    except (AttributeError, PermissionDenied):  # the override may rely on state that only admin views set
+    # An override may fail outside an admin view, if it needs request attributes that only those views set.
+    # To be safe, assume that it hides jobs.
+    except (AttributeError, PermissionDenied):
         return True
     return any(query.where or query.is_sliced or query.combinator for query in queries)

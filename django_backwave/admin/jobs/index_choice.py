@@ -29,7 +29,8 @@ from django_backwave.store.reads.failures import failed_with
 
 type FilterValues = Mapping[str, str | None]
 
-#: The maximum number of ids read from the index of waiting jobs. That index has no order that a list can use.
+#: The maximum number of ids to read from the index of waiting jobs. That index is not in the list's sort
+#: order, so the ids can't be read page by page, and are all read at once.
 MAX_WAITING_IDS = 1_000
 
 _STATE_BY_WAIT_KIND = {
@@ -42,7 +43,9 @@ _STATE_BY_WAIT_KIND = {
 
 
 def choose_index(values: FilterValues) -> IndexWalk:
-    """Choose a sort order that has an index. Conditions without an index are tested in a bounded scan.
+    """Return a plan for paging through the filtered jobs in an order that an index provides.
+
+    Filters that have no index are tested on a limited number of rows per page. The orders are:
 
     - Finished jobs: the most recently finished first.
     - Running jobs: the earliest lease expiry first.
@@ -57,26 +60,31 @@ def choose_index(values: FilterValues) -> IndexWalk:
     queue = Q(queue=values["queue"]) if values.get("queue") else Q()
     lane = job_list.lane_condition(values["lane"] or "") if values.get("lane") else Q()
     in_state = Q() if state is None else Q(state=state.value)
-    kind = wait_condition(waits) if waits else in_state
-    kind &= _phase_due_condition(values)
-    everything = kind & queue & lane & unindexed & _time_conditions(values)
+    state_condition = wait_condition(waits) if waits else in_state
+    state_condition &= _phase_due_condition(values)
+    all_conditions = state_condition & queue & lane & unindexed & _time_conditions(values)
     if selective := _indexed_id_conditions(values):
-        return IndexWalk(tracks=(selective & everything,))
-    if waits == "held":  # these jobs are found through their failed parents, which have an index
-        return IndexWalk(tracks=(everything,))
+        return IndexWalk(tracks=(selective & all_conditions,))
+    # These jobs wait for a failed parent. The condition finds them through an index on the parents, so there
+    # is no need to limit the number of rows examined.
+    if waits == "held":
+        return IndexWalk(tracks=(all_conditions,))
     if state is JobState.WAITING:
-        # Never truncate the plain list of waiting jobs (earlier releases show them all), or a search.
-        may_cut = bool(waits or lane) and not (unindexed or _time_conditions(values))
-        return _choose_index_for_waiting(kind & queue & lane, everything, may_cut=may_cut)
-    if state is JobState.READY and (tracks := _ready_index_ranges(values, kind)) is not None:
-        return IndexWalk(key="due_at", descending=False, tracks=tracks, unindexed=lane & unindexed)
+        # Only a list filtered by wait reason or lane may be cut off at MAX_WAITING_IDS. A search must be able
+        # to find any job, and the unfiltered list of waiting jobs is complete in earlier releases too.
+        may_truncate = bool(waits or lane) and not (unindexed or _time_conditions(values))
+        return _choose_index_for_waiting(
+            state_condition & queue & lane, all_conditions, may_truncate=may_truncate
+        )
+    if state is JobState.READY and (index_ranges := _ready_index_ranges(values, state_condition)) is not None:
+        return IndexWalk(key="due_at", descending=False, tracks=index_ranges, unindexed=lane & unindexed)
     if state is JobState.RUNNING:
         rest = queue & lane & unindexed & _time_conditions(values)
-        return IndexWalk(key="lease_expires_at", descending=False, tracks=(kind,), unindexed=rest)
+        return IndexWalk(key="lease_expires_at", descending=False, tracks=(state_condition,), unindexed=rest)
     if state is not None and state.is_terminal:
-        ended = kind & Q(finished_at__isnull=False) & _time_conditions(values, "finished_at")
+        ended = state_condition & Q(finished_at__isnull=False) & _time_conditions(values, "finished_at")
         return IndexWalk(key="finished_at", tracks=(ended,), unindexed=queue & lane & unindexed)
-    return IndexWalk(unindexed=everything)
+    return IndexWalk(unindexed=all_conditions)
 
 
 def _unindexed_conditions(values: FilterValues) -> Q:
@@ -91,13 +99,17 @@ def _unindexed_conditions(values: FilterValues) -> Q:
 
 
 def _phase_due_condition(values: FilterValues) -> Q:
-    """Return the bound on the due time, if the state is a phase of ready jobs."""
+    """Return the condition on ``due_at`` if the state filter is "due", "retrying" or "scheduled"."""
     phase = PHASES.get(values.get("state") or "")
     return ready_phases.due_condition(phase, clock.read(jobs_database())) if phase else Q()
 
 
 def _time_conditions(values: FilterValues, column: str | None = None) -> Q:
-    """Return the since and until conditions. Pass ``column`` if the state determines which time applies."""
+    """Return the conditions of the "since" and "until" filters.
+
+    They apply to ``column`` if it is given. Otherwise they apply to the finish time of finished jobs, and to
+    the due time of the others.
+    """
     found = Q()
     for each in (SinceFilter, UntilFilter):
         if value := values.get(str(each.parameter_name)):
@@ -106,7 +118,7 @@ def _time_conditions(values: FilterValues, column: str | None = None) -> Q:
 
 
 def _indexed_id_conditions(values: FilterValues) -> Q:
-    """Return the conditions that find jobs by an index of their own: tag, key, parent and child."""
+    """Return the conditions of the tag, key, parent and child filters, which look up job ids in an index."""
     condition = Q()
     if tag := values.get("tag"):
         condition &= Q(pk__in=job_ids_with_tag(tag))
@@ -118,21 +130,28 @@ def _indexed_id_conditions(values: FilterValues) -> Q:
     return condition
 
 
-def _ready_index_ranges(values: FilterValues, kind: Q) -> tuple[Q, ...] | None:
-    """Return one index range for each queue and priority with ready jobs, or None if there are too many."""
+def _ready_index_ranges(values: FilterValues, state_condition: Q) -> tuple[Q, ...] | None:
+    """Return a condition for each (queue, priority) pair with ready jobs, or None if there are too many.
+
+    The index of ready jobs is sorted by due time only within such a pair.
+    """
     pairs = lookups.ready_queue_priorities(
         queue=values.get("queue"), limit=MAX_QUEUE_PRIORITY_PAIRS + 1, using=jobs_database()
     )
     if len(pairs) > MAX_QUEUE_PRIORITY_PAIRS:
         return None
-    due = kind & _time_conditions(values, "due_at")
+    due = state_condition & _time_conditions(values, "due_at")
     return tuple(due & Q(queue=queue, priority=priority) for queue, priority in pairs)
 
 
-def _choose_index_for_waiting(indexed: Q, everything: Q, *, may_cut: bool) -> IndexWalk:
-    """Read waiting jobs from their own index, because a bounded scan may find only millions of newer jobs."""
+def _choose_index_for_waiting(indexed: Q, all_conditions: Q, *, may_truncate: bool) -> IndexWalk:
+    """Return a plan that lists waiting jobs by first reading their ids from the index of waiting jobs.
+
+    Scanning all jobs from the newest could find nothing, if millions of newer jobs precede the waiting ones.
+    If there are more than ``MAX_WAITING_IDS``, either truncate the list or fall back to that scan.
+    """
     ids = job_list.first_waiting_ids(indexed, most=MAX_WAITING_IDS + 1, using=jobs_database())
-    walk = IndexWalk(tracks=(Q(pk__in=ids[:MAX_WAITING_IDS]) & everything,))
+    plan = IndexWalk(tracks=(Q(pk__in=ids[:MAX_WAITING_IDS]) & all_conditions,))
     if len(ids) <= MAX_WAITING_IDS:
-        return walk
-    return replace(walk, cut_at=MAX_WAITING_IDS) if may_cut else IndexWalk(unindexed=everything)
+        return plan
+    return replace(plan, cut_at=MAX_WAITING_IDS) if may_truncate else IndexWalk(unindexed=all_conditions)

@@ -1,4 +1,7 @@
-"""The part of a job's page that shows its key and the key's generations."""
+"""The panel on a job's page that shows its unique key, and the key's generations.
+
+A generation is one of the successive jobs that have had the same key.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.store.reads import generations
 
-#: How many of the newest generations the panel lists.
+#: The maximum number of jobs with the same key that the panel lists, starting with the newest.
 MAX_GENERATIONS = 20
 
 _TERMINAL_STATES = [state.value for state in TERMINAL]
@@ -29,7 +32,7 @@ _TERMINAL_STATES = [state.value for state in TERMINAL]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GenerationRow:
-    """The table row for one generation. ``here`` marks the job whose page is being shown."""
+    """The table row for one of a key's jobs. ``here`` is true for the job whose page is being shown."""
 
     here: bool
     cells: tuple[Any, ...]
@@ -37,7 +40,10 @@ class GenerationRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPanel:
-    """The key panel, ready for the template. ``all_url`` links to all generations if some are not listed."""
+    """The panel about a job's unique key, ready for the template.
+
+    If the key has more jobs than ``rows`` lists, ``all_url`` links to the full list.
+    """
 
     facts: LabelledValues
     rows: list[GenerationRow]
@@ -93,7 +99,10 @@ def _render_current_generation(
     phases: dict[UUID, ReadyPhase],
     site: str,
 ) -> Any:
-    """Render the job that a new enqueue would find: the newest unfinished generation, or else the newest."""
+    """Render a link to the job that an enqueue with this key would find.
+
+    That is the key's newest unfinished job or, if all have ended, its newest job.
+    """
     if unfinished is None and row is not None and row.job_id not in {each.pk for each in listed}:
         return render_pruned_generation(row)
     current = unfinished or next(iter(listed), None)
@@ -105,13 +114,13 @@ def _render_current_generation(
 
 
 def render_pruned_generation(key: Key) -> SafeString:
-    """Render the number and final state of a key's last generation, whose job was pruned."""
+    """Render the generation number and final state of a key's newest job, after that job was pruned."""
     text = _("generation %(number)s, pruned") % {"number": key.generation}
     return format_html("{} {}", text, display.stored_state_badge(key.settled_as))
 
 
 def render_key_expiry(key: Key, now: datetime) -> Any:
-    """Render how long a key is remembered."""
+    """Render how long a unique key is stored: forever, until a given time, or while it still has jobs."""
     if key.forget_at is None:
         return _("forever")
     if seconds_between(now, key.forget_at) <= 0:
@@ -120,7 +129,7 @@ def render_key_expiry(key: Key, now: datetime) -> Any:
 
 
 def _has_ended(job_id: UUID, listed: Sequence[Job]) -> bool:
-    """Whether a generation has ended. One that is not listed was pruned, so it has ended too."""
+    """Whether the job with this id has ended. A job missing from ``listed`` was pruned, so it has ended."""
     return all(each.state in _TERMINAL_STATES for each in listed if each.pk == job_id)
 
 
@@ -131,17 +140,21 @@ def _key_busy_message(job: Job, unfinished: Job | None) -> str:
     return text % {"number": unfinished.generation}
 
 
-def _generation_row(each: Job, phase: ReadyPhase | None, job: Job, now: datetime, site: str) -> GenerationRow:
-    here = each.pk == job.pk
+def _generation_row(
+    row_job: Job, phase: ReadyPhase | None, page_job: Job, now: datetime, site: str
+) -> GenerationRow:
+    here = row_job.pk == page_job.pk
     return GenerationRow(
         here=here,
         cells=(
-            each.generation if here else _generation_link(each, site),
-            display.state_badge(each, phase),
-            display.relative_above_timestamp(each.enqueued_at, now),
-            NO_VALUE if each.finished_at is None else display.relative_above_timestamp(each.finished_at, now),
-            each.start_number,
-            display.format_failures(each),
+            row_job.generation if here else _generation_link(row_job, site),
+            display.state_badge(row_job, phase),
+            display.relative_above_timestamp(row_job.enqueued_at, now),
+            NO_VALUE
+            if row_job.finished_at is None
+            else display.relative_above_timestamp(row_job.finished_at, now),
+            row_job.start_number,
+            display.format_failures(row_job),
         ),
     )
 
@@ -152,12 +165,12 @@ def _generation_link(job: Job, site: str) -> SafeString:
 
 
 def generations_url(queue: str, key: str, site: str) -> str:
-    """Return the URL of the job list, filtered to a key's generations."""
+    """Return the URL of the job list, filtered to the jobs that have this key in this queue."""
     return admin_url("job_changelist", site=site, query={"queue": queue, "key": key})
 
 
 def prepared_enqueue_rows(job: Job, *, now: datetime, using: str) -> LabelledValues:
-    """Return the rows that describe the prepared enqueue of this job id, if there was one."""
+    """Return table rows about the ``PreparedEnqueue`` that has this job's id, or none if there was none."""
     operation = generations.operation_of(job.pk, using=using)
     if operation is None:
         return []

@@ -1,6 +1,6 @@
 """Renders the cells of the job list: each job's arguments, its last error, and what it waits for.
 
-A page of rows costs a fixed number of queries.
+The data for all rows of a page is loaded together, so the number of queries doesn't grow with the rows.
 """
 
 import html
@@ -58,15 +58,17 @@ class RowDetails:
     waits_for: list[Any]
     is_discarded: bool
     phase: ReadyPhase | None
-    pause: str  # "sleeping", "awaiting event" or "snoozed", which is shown in place of "scheduled"
+    # Why the job suspended itself: "sleeping", "awaiting event" or "snoozed". Shown in place of "scheduled".
+    pause: str
 
 
 def load_row_details(
     jobs: Sequence[Job], *, may_read: Callable[[Job], bool], visible: QuerySet[Job], site: str
 ) -> dict[UUID, RowDetails]:
-    """Load the list details of jobs.
+    """Load each job's arguments, last error and reason for waiting, for its row in a list.
 
-    ``may_read`` decides whether a job's secrets are included. Only parents in ``visible`` are named.
+    Arguments and error messages are loaded only for jobs for which ``may_read`` returns true. A parent's name
+    is shown only if that parent is in ``visible``, the jobs that the user may see.
     """
     using = visible.db
     discarded_ids = discarded.discarded_ids([job.pk for job in jobs if job.state == CANCELLED], using=using)
@@ -107,39 +109,44 @@ def load_row_details(
 
 
 def id_cell(job: Job) -> SafeString:
-    """Render the short id. Below it, show the failures, or else the generation if it is not the first."""
+    """Render the job's short id, with its failure count below.
+
+    A job without failures shows its generation number there, if an earlier job had the same key.
+    """
     below = display.format_failures_short(job)
     if not below and job.generation not in (None, 1):
         below = _("generation %(number)s") % {"number": job.generation}
     return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
 
 
-def name_cell(job: Job, extra: RowDetails) -> SafeString:
+def name_cell(job: Job, details: RowDetails) -> SafeString:
     """Render the job as a function call, with its module and queue below."""
     module, _dot, function = job.name.rpartition(".")
-    call = extra.arguments and format_html('<code class="bw-arguments">({})</code>', extra.arguments)
+    call = details.arguments and format_html('<code class="bw-arguments">({})</code>', details.arguments)
     below = ", ".join(filter(None, [module, _("queue %(queue)s") % {"queue": job.queue}]))
     return format_html(
         "{}{}", _line_with_tooltip([function, call], between=""), _line_with_tooltip([below], "bw-below")
     )
 
 
-def state_cell(job: Job, extra: RowDetails, *, error_url: str = "") -> SafeString:
+def state_cell(job: Job, details: RowDetails, *, error_url: str = "") -> SafeString:
     """Render the job's state, with what it waits for and its last error below."""
-    if extra.is_discarded or extra.pause:
-        state = display.badge(extra.pause or _("discarded"), "quiet")
+    if details.is_discarded or details.pause:
+        state = display.badge(details.pause or _("discarded"), "quiet")
     else:
-        state = display.state_badge(job, extra.phase, bar=True)
-    message = extra.message and format_html(': <span class="bw-said" dir="auto">{}</span>', extra.message)
+        state = display.state_badge(job, details.phase, bar=True)
+    message = details.message and format_html(': <span class="bw-said" dir="auto">{}</span>', details.message)
     error = (
-        format_html("{}{}", link_or_text(error_url, extra.error), message) if extra.error else extra.message
+        format_html("{}{}", link_or_text(error_url, details.error), message)
+        if details.error
+        else details.message
     )
-    below = _line_with_tooltip([*extra.waits_for, error], "bw-below bw-detail")
+    below = _line_with_tooltip([*details.waits_for, error], "bw-below bw-detail")
     return format_html("{}{}", state, below)
 
 
 def _line_with_tooltip(parts: Sequence[Any], kind: str = "", *, between: str = "; ") -> SafeString:
-    """Join the parts into one line that CSS may clip, with the full text as its tooltip."""
+    """Join HTML fragments into one line that CSS may clip, with the full text as its tooltip."""
     line = format_html_join(between, "{}", ((part,) for part in parts if part))
     whole = html.unescape(strip_tags(line))
     return format_html('<span class="bw-line {}" title="{}">{}</span>', kind, whole, line) if line else line
@@ -148,7 +155,9 @@ def _line_with_tooltip(parts: Sequence[Any], kind: str = "", *, between: str = "
 def format_arguments(payload: str, *, is_celery: bool = False) -> str:
     """Format a JSON payload, which may be truncated, as call arguments such as ``7, to="a@b.example"``."""
     try:
-        if is_celery:  # Celery's reprs of the arguments precede the message, which may be truncated
+        # A Celery payload has the reprs of the arguments first, and then the message. Parse only the reprs,
+        # because the excerpt may end in the middle of the message.
+        if is_celery:
             reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
             return _to_single_line(display.join_celery_reprs(reprs["args"], reprs["kwargs"]))
         call = unescape_call(decode_json(payload))

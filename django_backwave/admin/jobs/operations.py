@@ -50,7 +50,8 @@ from django_backwave.monitoring.reads import latches
 from django_backwave.store.database import clock
 from django_backwave.store.operate import actions, change_jobs, discard
 
-#: The result of an operation for one job. A RunAgain also identifies the new or conflicting job.
+#: The result of an operation for one job. "Run again" returns a RunAgain, which also has the id of the new
+#: job, or of the job that blocked it.
 type OperationResult = Enum | RunAgain
 
 
@@ -58,9 +59,10 @@ type OperationResult = Enum | RunAgain
 class Operation:
     """An operation that the admin offers for jobs.
 
-    ``log_messages`` has the entry for Django's admin log, for each result that changes a job.
-    ``result_messages`` has the message to the user, for each result of an operation on a single job.
-    ``options`` parses the form into keyword arguments for ``run``.
+    ``run`` performs the operation on a list of job ids, and returns the result for each job.
+    ``log_messages`` maps each result that means "the job was changed" to its text in Django's admin log.
+    ``result_messages`` maps each result to the message that the user sees after operating on a single job.
+    ``options`` is a function that parses the submitted form into keyword arguments for ``run``.
     """
 
     verb: str
@@ -92,10 +94,10 @@ def parse_discard_form(form: QueryDict) -> dict[str, Any]:
         raise ValidationError(str(error)) from error
 
 
-def clean_field(kind: forms.Field, typed: str | None, label: str, example: str) -> Any:
+def clean_field(form_field: forms.Field, typed: str | None, label: str, example: str) -> Any:
     """Clean a form value. The ValidationError names the field and the input, and gives a valid example."""
     try:
-        return kind.clean(typed)
+        return form_field.clean(typed)
     except ValidationError as error:
         raise _invalid_input_error(label, typed, " ".join(error.messages), example) from error
 
@@ -119,7 +121,7 @@ def _parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
         due_at = check_datetime(read, label)
     except ValueError as error:
         raise _invalid_input_error(label, typed, str(error), example) from error
-    if due_at < now:  # a browser sends 12/31/26 as the year 26
+    if due_at < now:  # probably a two-digit year: a browser sends 12/31/26 as the year 0026
         reason = _("That is %(instant)s, which is past. Check the year, or press Run now.")
         raise _invalid_input_error(
             label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example
@@ -196,7 +198,7 @@ CANCEL = Operation(
 REQUEUE = Operation(
     verb="requeue",
     permission="django_backwave.requeue_job",
-    # Another operator may have discarded the job since the page was shown.
+    # Don't requeue discarded jobs by default: another operator may have discarded one since the page loaded.
     run=partial(actions.requeue, spare_discarded=True),
     log_messages={RequeueResult.REQUEUED: gettext_lazy("Requeued.")},
     result_messages={

@@ -1,4 +1,7 @@
-"""Shows the jobs whose key has a newer generation, before they are requeued or run again."""
+"""Warns about outdated jobs before they are requeued or run again.
+
+A job is outdated if a newer job has the same unique key. Running it could overwrite the newer job's work.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ MAX_ROWS = 10
 def table_for_operation(
     request: HttpRequest, model_admin: BaseJobAdmin, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
-    """Return the table of outdated jobs among those that the operation would requeue or run again."""
+    """Return a table of the jobs that the operation would rerun although a newer job has the same key."""
     if operation not in (REQUEUE, RUN_AGAIN):
         return None
     taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
@@ -47,9 +50,10 @@ def table_for_operation(
 def outdated_jobs_table(
     request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
 ) -> Table | None:
-    """Return a table of the given jobs whose key has a newer generation, or None if there are none.
+    """Return a table of those given jobs whose key has a newer job, or None if there are none.
 
-    A job is listed even if the newer one is requeued too, since that may finish before this job's batch.
+    A job is listed even if the newer job is about to be requeued too. Requeues are committed in batches, so
+    the newer job may finish before the older one is requeued.
     """
     using, site = jobs_database(), model_admin.admin_site.name
     newest = outdated_generations.find_outdated(job_ids, using=using)
@@ -87,6 +91,9 @@ def outdated_jobs_table(
 
 
 def _render_pruned_newest(job: Job) -> str:
-    """Render the final state of a key's newest job if it was pruned, or a dash if it is only hidden."""
+    """Render the final state of the newest job with this job's key, if that job was pruned.
+
+    Return a dash if it still exists, which means that it is hidden from this user.
+    """
     row = generations.key_row(job.queue, job.key or "", using=jobs_database())
     return key_panel.render_pruned_generation(row) if row and row.settled_as is not None else NO_VALUE

@@ -19,14 +19,15 @@ from django_backwave.core.bridge import DELIVER
 
 
 def redirect_to_other_database(
-    page: ReadOnlyAdmin, request: HttpRequest, ids: Collection[UUID], *, may_leave: bool
+    job_admin: ReadOnlyAdmin, request: HttpRequest, ids: Collection[UUID], *, may_leave: bool
 ) -> HttpResponse | None:
-    """Look for jobs in the other databases.
+    """Look in the other databases for job ids that were not found in the current one.
 
-    With ``may_leave``, return a redirect to a single match. Otherwise, add messages that name the databases.
+    If ``may_leave`` is true and exactly one job is found, return a redirect to that job's page. Otherwise,
+    tell the user which databases have the jobs, and return None.
     """
-    text, sites = " ".join(sorted(map(str, ids))), databases.site_names_by_alias(page.admin_site)
-    found = _search_other_databases(page, request, text)
+    text, sites = " ".join(sorted(map(str, ids))), databases.site_names_by_alias(job_admin.admin_site)
+    found = _search_other_databases(job_admin, request, text)
     if may_leave and len(found) == 1:
         [(job_id, alias)] = found.items()
         if alias in sites:
@@ -43,24 +44,27 @@ def redirect_to_other_database(
     return None
 
 
-def _search_other_databases(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, str]:
+def _search_other_databases(job_admin: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, str]:
     here = jobs_database()
     with original_routing():
         aliases = dict.fromkeys([jobs_database(), *databases.aliases_with_own_site()])
     found: dict[UUID, str] = {}
-    for figures in databases.metrics_readers([alias for alias in aliases if alias != here]):
-        for job_id, name in figures.read(partial(_search_database, page, request, text, figures.using)) or ():
-            if name != DELIVER or job_id not in found:  # an outbox delivery shares its job's id
-                found[job_id] = figures.using
-        if figures.failed:
+    for metrics in databases.metrics_readers([alias for alias in aliases if alias != here]):
+        for job_id, name in (
+            metrics.read(partial(_search_database, job_admin, request, text, metrics.using)) or ()
+        ):
+            # An outbox's delivery job has the same id as the job that it delivers. Prefer the real job.
+            if name != DELIVER or job_id not in found:
+                found[job_id] = metrics.using
+        if metrics.failed:
             notice = _("The database %(database)s can't be read. What you look for may be there.")
-            messages.warning(request, notice % {"database": figures.using})
+            messages.warning(request, notice % {"database": metrics.using})
     return found
 
 
 def _search_database(
-    page: ReadOnlyAdmin, request: HttpRequest, text: str, alias: str
+    job_admin: ReadOnlyAdmin, request: HttpRequest, text: str, alias: str
 ) -> list[tuple[UUID, str]]:
     with using_database(alias):
-        jobs, _duplicates = page.get_search_results(request, page.get_queryset(request), text)
+        jobs, _duplicates = job_admin.get_search_results(request, job_admin.get_queryset(request), text)
         return list(jobs.values_list("pk", "name"))

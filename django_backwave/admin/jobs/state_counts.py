@@ -24,7 +24,11 @@ class StateCount(NamedTuple):
 
 
 def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_phase: bool) -> list[StateCount]:
-    """Count all jobs, or those in ``limited_to``. The counts ignore filters, so the links drop them too."""
+    """Return a tab for each state, with its number of jobs. If ``limited_to`` is given, count only those.
+
+    The counts ignore the list's current filters. So that a tab's list matches its count, its link drops the
+    filters too.
+    """
     chosen = {name: value for name, value in request.GET.items() if value and name not in ("before", "after")}
     return [
         StateCount(
@@ -37,7 +41,10 @@ def state_tabs(request: HttpRequest, limited_to: QuerySet[Job] | None, *, by_pha
 def _count_tabs(
     limited_to: QuerySet[Job] | None, *, by_phase: bool, using: str
 ) -> Iterator[tuple[str, Any, BoundedCount]]:
-    """Yield each tab's value of ``state``, its label and its count. ``by_phase`` divides the ready jobs."""
+    """Yield each tab's value for ``?state=``, its label and its number of jobs.
+
+    With ``by_phase``, the ready jobs get three tabs in place of one: due, retrying and scheduled.
+    """
     for state, label in STATE_LABELS.items():
         if state is JobState.READY and by_phase:
             for phase, number in ready_phases.count_phases(limited_to, using=using).items():

@@ -1,4 +1,4 @@
-"""The timeline on a job's page: its steps, and then the events that it has not received."""
+"""The timeline on a job's page: its steps, followed by events that were sent to it but not yet received."""
 
 from contextlib import suppress
 from datetime import datetime
@@ -21,7 +21,11 @@ from django_backwave.store.reads import lookups
 
 
 def timeline_table(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | None:
-    """Return the table, or None if it has no rows. Suffixes, results, errors and values need ``secrets``."""
+    """Return the table of a job's steps and unreceived events, or None if it has neither.
+
+    Unless ``secrets`` is true (the user may see payloads), the table leaves out what may be private: the
+    steps' results and errors, the events' values, and the suffixes of the steps' names.
+    """
     marks, events = steps.timeline(job.pk, secrets=secrets, using=using)
     if not marks and not events:
         return None
@@ -64,7 +68,10 @@ def timeline_table(job: Job, *, now: datetime, secrets: bool, using: str) -> Tab
 
 
 def _displayed_attempt_numbers(job: Job, using: str) -> dict[int, int]:
-    """Map internal attempt numbers, which marks store, to displayed ones. Empty if they are the same."""
+    """Map the attempt numbers stored with a job's steps to the numbers that users see.
+
+    The two differ if the job was ever claimed without being started. Otherwise the result is empty.
+    """
     if not job.unstarted:
         return {}
     ended = lookups.attempt_history(job.pk, secrets=False, using=using)

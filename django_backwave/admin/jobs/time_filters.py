@@ -16,7 +16,7 @@ EXAMPLE_TIME = "2026-03-01 14:30"
 
 
 class SinceFilter(TypedFilter):
-    """Jobs at or after a time."""
+    """Filters jobs to those that finished, or are due, at or after a given time."""
 
     title = _("due or finished since")
     parameter_name = "since"
@@ -36,7 +36,7 @@ class SinceFilter(TypedFilter):
         return rule % {"zone": timezone.get_current_timezone_name(), "example": EXAMPLE_TIME}
 
     def condition(self, value: str) -> Q:
-        """Select the jobs since this time, or before it in UntilFilter."""
+        """Select the jobs at or after the given time. The subclass UntilFilter selects those before it."""
         return self.any_state_condition(value)
 
     @classmethod
@@ -48,12 +48,12 @@ class SinceFilter(TypedFilter):
 
     @classmethod
     def column_condition(cls, column: str, value: str) -> Q:
-        """Return the condition on one column, for jobs whose state determines which time applies."""
+        """Return the condition that compares one timestamp column with the typed time."""
         return Q(**{f"{column}__{cls.lookup}": parse_timestamp(value)})
 
 
 class UntilFilter(SinceFilter):
-    """Jobs before a time."""
+    """Filters jobs to those that finished, or are due, before a given time."""
 
     title = _("due or finished before")
     parameter_name = "until"
@@ -62,6 +62,7 @@ class UntilFilter(SinceFilter):
 
 def parse_timestamp(typed: str) -> datetime:
     """Parse a typed date or time. Without an offset, it is in the current time zone."""
-    text = clean_input(typed).upper().replace(" UTC", "Z")  # why() and the logs write " UTC"
+    # Accept the " UTC" suffix, so that a time can be pasted from why() or from the logs.
+    text = clean_input(typed).upper().replace(" UTC", "Z")
     read = datetime.fromisoformat(text)
     return to_utc(read if timezone.is_aware(read) else from_current_timezone(read))

@@ -87,7 +87,7 @@ else:
 #: The operations that can be applied to all jobs that match the list's filters.
 _BULK_VERBS = ("cancel", "requeue", "discard")
 
-#: All operations on a single job. Each has its own URL.
+#: The names of all operations that can be applied to a single job. Each name gets a URL.
 VERBS = (*_BULK_VERBS, "reschedule", "run_now", "move", "run_again", "send_event")
 
 
@@ -101,7 +101,7 @@ def cancel_selected(model_admin: JobAdmin, request: HttpRequest, queryset: Query
 def requeue_selected(
     model_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Job]
 ) -> HttpResponse | None:
-    """Requeue the selected jobs. Ask for confirmation if one is an old generation of its key."""
+    """Requeue the selected jobs. Ask for confirmation first if a newer job has the key of one of them."""
     return model_admin.ask_about_selected(request, operations.REQUEUE)
 
 
@@ -123,7 +123,7 @@ def run_again_selected(
 
 @admin.register(Job)
 class JobAdmin(BaseJobAdmin):
-    """Shows jobs; changes them only through the store's functions for operators."""
+    """The admin pages for jobs. Jobs have no edit form, and change only through operations such as cancel."""
 
     list_display = ("short_id", "name_column", "state_column", "when")
     list_display_links = ("short_id",)
@@ -152,7 +152,7 @@ class JobAdmin(BaseJobAdmin):
 
         css = {"all": ["django_backwave/jobs.css"]}
 
-    # The list.
+    # The job list.
 
     def get_list_filter(self, request: HttpRequest) -> Any:
         """Add the tag filter for users with the ``view_payload`` permission."""
@@ -164,16 +164,16 @@ class JobAdmin(BaseJobAdmin):
             return _("Paste job ids or a log line, or type a name, an argument, a key or a tag.")
         return self.search_help_text
 
-    def text_search(self, request: HttpRequest, typed: str) -> Q:
-        """Search names, and also arguments, keys and tags for those who may see them."""
-        return search.search_condition(typed, secrets=request.user.has_perm(VIEW_PAYLOAD))
+    def text_search(self, request: HttpRequest, search_term: str) -> Q:
+        """Return the condition that searches names and, with ``view_payload``, arguments, keys and tags."""
+        return search.search_condition(search_term, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
-    def get_walk(self, values: dict[str, str | None]) -> IndexWalk:
+    def get_walk(self, filter_values: dict[str, str | None]) -> IndexWalk:
         """Choose a sort order that has an index, for the active filters."""
-        return index_choice.choose_index(values)
+        return index_choice.choose_index(filter_values)
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:
-        """Attach each row's ``details``, and ``error_url``, which lists the jobs with the same error."""
+        """Set ``details`` (a RowDetails) on each job, and ``error_url``, which lists jobs with its error."""
         super().prepare(request, rows)
         found = self.details(request, rows)
         dropped = (changelist.BEFORE_VAR, changelist.AFTER_VAR, SEARCH_VAR)
@@ -185,12 +185,12 @@ class JobAdmin(BaseJobAdmin):
 
     @admin.display(description=_("id"))
     def short_id(self, job: Job) -> SafeString:
-        """The short id, with the job's failures or generation below."""
+        """The job's short id, with its failure count or its generation number below."""
         return job_rows.id_cell(job)
 
     @admin.display(description=_("name"))
     def name_column(self, job: Any) -> SafeString:
-        """The call, with its module and queue below."""
+        """The job's function and arguments, with its module and queue below."""
         return job_rows.name_cell(job, job.details)
 
     @admin.display(description=_("state"))
@@ -206,7 +206,7 @@ class JobAdmin(BaseJobAdmin):
             display.relative_with_tooltip(job.finished_at or job.due_at, job.read_at), took
         )
 
-    # Operations.
+    # Operations on jobs, such as cancel and requeue.
 
     def ask_about_selected(
         self, request: HttpRequest, operation: operations.Operation
@@ -218,7 +218,8 @@ class JobAdmin(BaseJobAdmin):
             hidden += [(ACTION_CHECKBOX_NAME, str(job_id)) for job_id in selected]
             back = request.get_full_path()
             old = outdated_generations.table_for_operation(request, self, operation, selected)
-            if old or operation is not operations.REQUEUE:  # a requeue asks only about old generations
+            # A requeue needs confirmation only if a newer job has the same key as a selected one.
+            if old or operation is not operations.REQUEUE:
                 return confirm.confirmation_page(
                     request, self, operation, selected, back=back, hidden=hidden, old=old
                 )
@@ -253,20 +254,21 @@ class JobAdmin(BaseJobAdmin):
     def get_urls(self) -> list[Any]:
         """Add the URLs of the bulk operations, the enqueue form and the job buttons.
 
-        Every process loads the URLconf, so this method must not trigger the lazy imports of those views.
+        Every process loads the URLconf. To keep startup fast, this method must not access the lazily imported
+        modules that implement these views.
         """
 
         def job_path(route: str, name: str, view: Callable[..., HttpResponse]) -> URLPattern:
             return path(route, view, name=f"django_backwave_job_{name}")
 
         guarded = self.admin_site.admin_view
-        to_all = {
+        bulk_views = {
             verb: non_atomic_view(guarded(partial(self._bulk_operation_view, verb=verb)))
             for verb in _BULK_VERBS
         }
         buttons = {verb: guarded(partial(self._button_view, verb=verb)) for verb in VERBS}
         return [
-            *(job_path(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in to_all.items()),
+            *(job_path(f"matching/{verb}/", f"matching_{verb}", view) for verb, view in bulk_views.items()),
             job_path("enqueue/", "enqueue", guarded(self._enqueue_view)),
             job_path("<path:object_id>/enqueue/", "enqueue", guarded(self._enqueue_view)),
             *(job_path(f"<path:object_id>/{verb}/", verb, view) for verb, view in buttons.items()),
@@ -284,7 +286,10 @@ class JobAdmin(BaseJobAdmin):
         return self.operation_view(request, object_id=object_id, operation=operations.BY_VERB[verb])
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Add the state tabs and the bulk operation links. Look in other databases for ids not found here."""
+        """Show the job list, with the state tabs and the links to bulk operations.
+
+        If the user searched for job ids that are not in this database, look for them in the other databases.
+        """
         limited_to = self.get_queryset(request) if self.visible(request) else None
         context = {
             "matching_links": bulk_operations.operation_links(self, request),
@@ -337,7 +342,7 @@ class JobAdmin(BaseJobAdmin):
         job = self.get_object(request, unquote(object_id))
         if job is None:
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[no-any-return]
-        if not self.has_view_permission(request, job):  # a project may decide it for each job
+        if not self.has_view_permission(request, job):  # a subclass may grant this permission per job
             raise PermissionDenied
         back = admin_url("job_change", job.pk, site=self.admin_site.name, query=request.GET)
         if request.method == "POST":
@@ -363,7 +368,7 @@ class JobAdmin(BaseJobAdmin):
         if queue is not None and not queue.known:
             messages.warning(request, display.unknown_name_warning(queue))
 
-    # A job's page.
+    # A job's detail page.
 
     def changeform_view(
         self,
@@ -372,7 +377,7 @@ class JobAdmin(BaseJobAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> Any:
-        """Show one job. There is no form."""
+        """Show a job's read-only detail page in place of Django's change form."""
         if object_id is None or request.method not in ("GET", "HEAD"):
             raise PermissionDenied
         to_field = request.GET.get(TO_FIELD_VAR)
@@ -402,7 +407,7 @@ class JobAdmin(BaseJobAdmin):
         return TemplateResponse(request, str(self.change_form_template), context)
 
     def latest_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Return the fragment with the latest attempt, which a job's page polls for."""
+        """Return the HTML of the job's latest attempt, which the detail page fetches to refresh itself."""
         job = self.get_object(request, unquote(object_id))
         if not self.has_view_permission(request, job):
             raise PermissionDenied

@@ -39,14 +39,14 @@ WAIT_LABELS = {
 
 
 class WaitsFilter(TypedFilter):
-    """Jobs that wait for one kind of thing."""
+    """Filters jobs by what they wait for: a worker, their due time, a limit, other jobs or a failed job."""
 
     title = _("what it waits for")
     parameter_name = "waits"
     options = list(WAIT_LABELS.items())
 
     def clean(self, typed: str) -> str:
-        """Ignore the case."""
+        """Strip and lowercase the input."""
         return clean_input(typed).lower()
 
     def validation_error(self, value: str) -> str:
@@ -56,12 +56,12 @@ class WaitsFilter(TypedFilter):
         )
 
     def condition(self, value: str) -> Q:
-        """Select the jobs with this kind of wait."""
+        """Select the jobs that wait for this reason."""
         return wait_condition(value)
 
 
 def wait_condition(waits: str) -> Q:
-    """Return the condition for a kind of wait, which is a key of ``WAIT_LABELS``."""
+    """Return the condition that selects the jobs waiting for one reason, a key of ``WAIT_LABELS``."""
     using = jobs_database()
     match waits:
         case "due":
@@ -76,7 +76,7 @@ def wait_condition(waits: str) -> Q:
 
 
 class SequenceFilter(TypedFilter):
-    """Jobs of one sequence."""
+    """Filters jobs by the name of their sequence."""
 
     title = _("sequence")
     parameter_name = "sequence"
@@ -89,7 +89,7 @@ class SequenceFilter(TypedFilter):
 
 
 class LaneFilter(TypedFilter):
-    """Jobs of one lane, ``limit/tenant``, or of all lanes of a limit."""
+    """Filters jobs by lane ("limit/tenant"), or by a limit's name, which selects all of its lanes."""
 
     title = _("lane")
     parameter_name = "lane"
@@ -112,5 +112,8 @@ class LaneFilter(TypedFilter):
         return job_list.lane_condition(value)
 
     def no_results_hint(self, value: str, visible: QuerySet[Any]) -> str:
-        """Check only the limit's spelling, because a similar tenant name would be another customer."""
+        """Return a spelling hint for the limit's name only.
+
+        A tenant's name gets no hint, because a similar name probably belongs to a different customer.
+        """
         return super().no_results_hint(core_limits.limit_of(value), visible)

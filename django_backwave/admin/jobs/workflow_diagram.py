@@ -1,4 +1,8 @@
-"""The workflow diagram on a job's page: a column for each depth, with a box for each job name."""
+"""The diagram on a job's page that shows the jobs connected to it through parents and children.
+
+Jobs are arranged in columns by depth: a child is to the right of its parents. Within a column, the jobs with
+the same name share one box.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -19,13 +23,13 @@ from django_backwave.monitoring.reads.ready_phases import phases_by_id
 from django_backwave.monitoring.reads.workflow import IntJobId, Workflow
 from django_backwave.store.latches import queries
 
-#: Up to this depth, each depth gets its own column. In deeper workflows, depths are merged.
+#: Up to this many levels of parents and children, each level gets a column. Beyond it, levels share columns.
 MAX_DEPTH_COLUMNS = 12
 
 #: The maximum number of boxes in a column, besides the current job's box.
 MAX_BOXES = 8
 
-#: The maximum number of job ids in a link to the list's search.
+#: The maximum number of job ids to put into the search query of a link to the job list.
 MAX_SEARCH_IDS = 50
 
 #: The display order of states: failures first, then the jobs that others may be waiting for.
@@ -50,7 +54,10 @@ class Node(NamedTuple):
 
 
 class Box(NamedTuple):
-    """The jobs of one name in a column. ``after`` names their parents, unless the previous column does."""
+    """A box in the diagram, which stands for all jobs with the same name in one column.
+
+    ``after`` lists the names of their parents. It is empty if these are exactly the previous column's names.
+    """
 
     name: str
     counts: list[str]
@@ -60,7 +67,10 @@ class Box(NamedTuple):
 
 
 class Column(NamedTuple):
-    """A column for one depth or a range of depths. ``more`` says how many boxes are left out."""
+    """A column of the diagram, with the jobs at one depth of the workflow, or at a range of depths.
+
+    ``more`` is the text "and N more" if some boxes are left out.
+    """
 
     depths: str
     boxes: list[Box]
@@ -68,7 +78,10 @@ class Column(NamedTuple):
 
 
 class WorkflowDiagram:
-    """A job's workflow diagram, limited to ``visible`` jobs. It is empty for a job without relatives."""
+    """The diagram of a job's workflow. It shows only the jobs in ``visible``, which the user may see.
+
+    ``columns`` is empty if the job has neither parents nor children.
+    """
 
     def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str, by_phase: bool) -> None:
         self._current_id, self._site = job_id.int, site
@@ -83,32 +96,36 @@ class WorkflowDiagram:
         by_depth = defaultdict(list)
         for node in self._nodes.values():
             by_depth[depths[node.pk]].append(node)
-        before: set[str] = set()
-        for span in _column_depth_ranges(by_depth, here=depths[self._current_id]):
-            if nodes := [node for depth in span for node in by_depth[depth]]:
-                self.columns.append(self._build_column(span, nodes, before))
-                before = {node.name for node in nodes}
+        previous_names: set[str] = set()
+        for depth_range in _column_depth_ranges(by_depth, here=depths[self._current_id]):
+            if nodes := [node for depth in depth_range for node in by_depth[depth]]:
+                self.columns.append(self._build_column(depth_range, nodes, previous_names))
+                previous_names = {node.name for node in nodes}
 
-    def _build_column(self, span: range, nodes: list[Node], before: set[str]) -> Column:
+    def _build_column(self, depth_range: range, nodes: list[Node], previous_names: set[str]) -> Column:
         by_name = defaultdict(list)
         for node in sorted(nodes):
             by_name[node.name].append(node)
         here = self._nodes.get(self._current_id)
         boxes = [
-            self._build_box(jobs, before if len(span) == 1 else None, is_here=here in jobs)
+            self._build_box(jobs, previous_names if len(depth_range) == 1 else None, is_here=here in jobs)
             for place, jobs in enumerate(by_name.values())
             if place < MAX_BOXES or here in jobs
         ]
-        depths = f"{span[0]:,}" if len(span) == 1 else f"{span[0]:,}\N{EN DASH}{span[-1]:,}"
+        depths = (
+            f"{depth_range[0]:,}"
+            if len(depth_range) == 1
+            else f"{depth_range[0]:,}\N{EN DASH}{depth_range[-1]:,}"
+        )
         return Column(depths, boxes, display.and_more(len(by_name) - len(boxes)))
 
-    def _build_box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
+    def _build_box(self, jobs: list[Node], previous_names: set[str] | None, *, is_here: bool) -> Box:
         by_state = defaultdict(list)
         for job in sorted(jobs, key=lambda job: (job.rank, job.phase or "")):
             by_state[job.phase or _STATE_ORDER[job.rank]].append(job.pk)
         parents = set[IntJobId]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
         after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
-        parents_are_implied = before is None or not after or after == before
+        parents_are_implied = previous_names is None or not after or after == previous_names
         short_names = sorted({each.split(".")[-1] for each in after})
         return Box(
             name=display.render_job_name(jobs[0].name),
@@ -130,7 +147,11 @@ class WorkflowDiagram:
         return link_or_text(url, format_html("{} {}", f"{len(ids):,}", badge))
 
     def _list_filters(self, name: str, state: JobState | ReadyPhase, ids: list[IntJobId]) -> dict[str, Any]:
-        """Return list filters for these jobs: their first ids, or a shared relative if there are many."""
+        """Return the query parameters that make the job list show these jobs.
+
+        Normally this is a search for their ids. If they are too many but share a parent or a child, filter by
+        that job. Otherwise search for only the first ``MAX_SEARCH_IDS`` ids.
+        """
         sides = {"parent": self._workflow.parents, "child": self._workflow.children}
         for side, relatives in sides.items() if len(ids) > MAX_SEARCH_IDS else ():
             if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
@@ -152,9 +173,10 @@ def _load_nodes(ids: Iterable[IntJobId], visible: Any, *, by_phase: bool) -> dic
 
 
 def _column_depth_ranges(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
-    """Return each column's range of depths.
+    """Return, for each column of the diagram, the range of workflow depths that it shows.
 
-    In a deep workflow, only this job's depth, its neighbours and the three most urgent depths stay separate.
+    Normally each depth has a column. In a deep workflow, most depths are merged. Only the current job's
+    depth, the two next to it, and up to three depths with failed, running or ready jobs stay separate.
     """
     last = max(by_depth, default=here)
     apart: Iterable[int] = range(1, last + 1)

@@ -1,1 +1,1 @@
-"""The overview on the app's own admin page. Start at ``page.py``."""
+"""The overview dashboard, which is shown on this app's index page in the admin. Start at ``page.py``."""

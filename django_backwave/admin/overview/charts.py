@@ -36,8 +36,10 @@ def bar_chart(
             for step, text in ticks.items()
         ),
     )
-    tips = [f"{label}: {value:,}" for label, value in zip(labels, values, strict=True)]
-    bars = _render_bars(values, tips, scale=HEIGHT_PIXELS / most, floor=TOP_MARGIN_PIXELS + HEIGHT_PIXELS)
+    tooltips = [f"{label}: {value:,}" for label, value in zip(labels, values, strict=True)]
+    bars = _render_bars(
+        values, tooltips, scale=HEIGHT_PIXELS / most, baseline_y=TOP_MARGIN_PIXELS + HEIGHT_PIXELS
+    )
     return format_html(
         '<svg class="bw-chart bw-{}" role="img" aria-label="{}">{}{}{}</svg>',
         tone,
@@ -50,24 +52,26 @@ def bar_chart(
 
 def sparkline(values: Sequence[int], *, aria_label: str) -> SafeString:
     """Draw a chart that fits into a table's cell."""
-    bars = _render_bars(values, [f"{value:,}" for value in values], scale=22 / max(1, *values), floor=23)
+    bars = _render_bars(values, [f"{value:,}" for value in values], scale=22 / max(1, *values), baseline_y=23)
     return format_html('<svg class="bw-spark bw-bad" role="img" aria-label="{}">{}</svg>', aria_label, bars)
 
 
-def _render_bars(values: Sequence[int], tips: Sequence[str], *, scale: float, floor: int) -> SafeString:
+def _render_bars(
+    values: Sequence[int], tooltips: Sequence[str], *, scale: float, baseline_y: int
+) -> SafeString:
     width = f"{(0.8 if len(values) < 100 else 1.05) / len(values):.2%}"
     heights = {step: max(2, round(value * scale)) for step, value in enumerate(values) if value}
     # format_html() would needlessly escape every number, which is slow for hundreds of bars.
     bars = "".join(
-        f'<rect x="{step / len(values):.2%}" y="{floor - height:d}" width="{width}" height="{height:d}">'
-        f"<title>{html.escape(tips[step])}</title></rect>"
+        f'<rect x="{step / len(values):.2%}" y="{baseline_y - height:d}" width="{width}" height="{height:d}">'
+        f"<title>{html.escape(tooltips[step])}</title></rect>"
         for step, height in heights.items()
     )
     return SafeString(f'<g class="bw-bars">{bars}</g>')
 
 
 def _round_up_axis_max(value: int) -> int:
-    """Round up to a round, even number, so that the middle grid line has a round label too."""
+    """Round the y-axis maximum up to a round, even number, so the label at half height is round too."""
     numbers = (first * 10**power for power in count() for first in (2, 3, 4, 6, 8, 10, 12, 16))
     return int(next(number for number in numbers if number >= value and number % 2 == 0))
 

@@ -38,45 +38,56 @@ SLOWER_FACTOR = 2
 SLOWER_SECONDS = 0.1
 
 
-def build_table(figures: Metrics, viewer: OverviewViewer) -> Table:
-    """Build the table: dead letters and slowed-down jobs first, then other failures, then the rest."""
-    period = selected_period(figures, viewer.request)
-    steps = figures.recent_range(period.steps, period.span)
-    now = tally.stats_by_name(steps, using=figures.using)
-    before = tally.stats_by_name(
-        tally.recent_period(Span.HOUR, 24, hour_of(steps.start) - 1), using=figures.using
+def build_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
+    """Build the table of errors per job name, with the most urgent rows first.
+
+    Jobs that have dead letters or have become slower come first, then other failing jobs, then the rest.
+    """
+    period = selected_period(metrics, viewer.request)
+    time_range = metrics.recent_range(period.steps, period.span)
+    current = tally.stats_by_name(time_range, using=metrics.using)
+    previous = tally.stats_by_name(
+        tally.recent_period(Span.HOUR, 24, hour_of(time_range.start) - 1), using=metrics.using
     )
-    day = tally.failures_by_group(figures.recent_range(24, Span.HOUR), using=figures.using)
-    groups = {*day, *figures.dead_by_error, *((name, error) for name in now for error in now[name].errors)}
-    groups |= {(name, "") for name in now.keys() - {name for name, error in groups}}
+    failures_last_day = tally.failures_by_group(metrics.recent_range(24, Span.HOUR), using=metrics.using)
+    groups = {
+        *failures_last_day,
+        *metrics.dead_by_error,
+        *((name, error) for name in current for error in current[name].errors),
+    }
+    groups |= {(name, "") for name in current.keys() - {name for name, error in groups}}
 
     def urgency(group: Any) -> tuple[Any, ...]:
-        dead, tries = len(figures.dead_by_error.get(group, ())), now[group[0]]
-        is_slower, failed = _is_slower(tries.work, before[group[0]].work), tries.errors[group[1]]
+        dead, attempts = len(metrics.dead_by_error.get(group, ())), current[group[0]]
+        is_slower, failed = _is_slower(attempts.work, previous[group[0]].work), attempts.errors[group[1]]
         return (
             dead > 0 or is_slower,
             failed,
             is_slower,
             dead,
-            day.get(group, ()),
-            tries.work.seconds,
+            failures_last_day.get(group, ()),
+            attempts.work.seconds,
             str(group),
         )
 
-    part = ExpandableSection(viewer.request, "failures", COLLAPSED_ROWS)
+    section = ExpandableSection(viewer.request, "failures", COLLAPSED_ROWS)
     errors: dict[str, list[str | None]] = {}
-    for name, error in sorted(groups, key=urgency, reverse=True)[: part.row_limit]:
+    for name, error in sorted(groups, key=urgency, reverse=True)[: section.row_limit]:
         errors.setdefault(name, []).append(error)
     rows = []
     for name, job_errors in errors.items():
         for index, error in enumerate(job_errors):
-            title, *cells = _error_cells(name, error, now[name].errors[error or ""], figures, viewer)
+            title, *cells = _error_cells(name, error, current[name].errors[error or ""], metrics, viewer)
             rows.append(
-                [title, *(["", ""] if index else _attempt_and_time_cells(now[name], before[name])), *cells]
+                [
+                    title,
+                    *(["", ""] if index else _attempt_and_time_cells(current[name], previous[name])),
+                    *cells,
+                ]
             )
     return Table(
         _("Attempts and errors by job, since %(time)s")
-        % {"time": f"{localtime(start_of_minute(steps.start)):%Y-%m-%d %H:%M}"},
+        % {"time": f"{localtime(start_of_minute(time_range.start)):%Y-%m-%d %H:%M}"},
         {
             _("Job and error"): TEXT_COLUMN,
             _("Attempts"): COUNT_COLUMN,
@@ -89,72 +100,75 @@ def build_table(figures: Metrics, viewer: OverviewViewer) -> Table:
         },
         rows,
         _("Nothing has failed in the last 24 hours."),
-        part.render_footer(len(groups)),
+        section.render_footer(len(groups)),
     )
 
 
-def _is_slower(now: tally.RunStats, before: tally.RunStats) -> bool:
-    if not (now.done and before.done):
+def _is_slower(current: tally.RunStats, previous: tally.RunStats) -> bool:
+    if not (current.done and previous.done):
         return False
-    usual = before.seconds / before.done
-    return now.seconds / now.done >= max(usual * SLOWER_FACTOR, usual + SLOWER_SECONDS)
+    usual = previous.seconds / previous.done
+    return current.seconds / current.done >= max(usual * SLOWER_FACTOR, usual + SLOWER_SECONDS)
 
 
-def _attempt_and_time_cells(now: tally.AttemptStats, before: tally.AttemptStats) -> list[str]:
+def _attempt_and_time_cells(current: tally.AttemptStats, previous: tally.AttemptStats) -> list[str]:
     """Return a job name's attempt and run time cells, each compared with the preceding 24 hours."""
-    tries, time, work, earlier = f"{now.count:,}", NO_VALUE, now.work, _("before: %(value)s")
-    if now.count and (now.errors or before.errors):
-        tries = display.two_lines(tries, _("%(share)s failed") % {"share": _failure_percent(now)})
-        if before.count:
-            tries = display.two_lines(tries, earlier % {"value": _failure_percent(before)})
+    attempts, time, work, earlier = f"{current.count:,}", NO_VALUE, current.work, _("before: %(value)s")
+    if current.count and (current.errors or previous.errors):
+        attempts = display.two_lines(attempts, _("%(share)s failed") % {"share": _failure_percent(current)})
+        if previous.count:
+            attempts = display.two_lines(attempts, earlier % {"value": _failure_percent(previous)})
     if work.done:
         time = format_duration(work.seconds / work.done)
-        if _is_slower(work, before.work):
+        if _is_slower(work, previous.work):
             time = format_html("{} {}", display.badge(_("slower"), "warn"), time)
-        if before.work.done:
-            usual = format_duration(before.work.seconds / before.work.done)
+        if previous.work.done:
+            usual = format_duration(previous.work.seconds / previous.work.done)
             time = display.two_lines(time, earlier % {"value": usual})
         if UNTIMED not in work.buckets:  # hourly tallies have no histogram of run times
-            most = format_duration(percentile(work.buckets, 0.95))
-            time = display.two_lines(time, _("95 %% under %(time)s") % {"time": most})
-    return [tries, time]
+            p95 = format_duration(percentile(work.buckets, 0.95))
+            time = display.two_lines(time, _("95 %% under %(time)s") % {"time": p95})
+    return [attempts, time]
 
 
-def _failure_percent(tries: tally.AttemptStats) -> str:
-    return format_percent(tries.errors.total() / tries.count)
+def _failure_percent(attempts: tally.AttemptStats) -> str:
+    return format_percent(attempts.errors.total() / attempts.count)
 
 
 def _error_cells(
-    name: str, error: str | None, count: int, figures: Metrics, viewer: OverviewViewer
+    name: str, error: str | None, count: int, metrics: Metrics, viewer: OverviewViewer
 ) -> list[Any]:
-    is_dead = (name, error) in figures.dead_by_error
+    is_dead = (name, error) in metrics.dead_by_error
     query = dead_letter_filters(name, error) if is_dead else {"job": name}
     url = viewer.url("job", "changelist", query=query)
     title = link_or_text("" if name == OTHER else url, display.wrappable_name(name))
     if not (error or is_dead):
         return [title, "", "", "", "", ""]
-    minute = minute_of(figures.at)
-    hours, began = tally.failure_history((name, error), minute, using=figures.using) if error else ([], None)
-    dead = BoundedCount(value=len(figures.dead_by_error.get((name, error), ())), more=figures.has_more_dead)
+    minute = minute_of(metrics.at)
+    hours, first_failure_minute = (
+        tally.failure_history((name, error), minute, using=metrics.using) if error else ([], None)
+    )
+    dead = BoundedCount(value=len(metrics.dead_by_error.get((name, error), ())), more=metrics.has_more_dead)
     return [
         format_html('{}<span class="bw-below bw-error">{}</span>', title, error_label(error)),
         f"{count:,}",
         charts.sparkline(hours, aria_label=_("%(count)s in total") % {"count": f"{sum(hours):,}"})
         if any(hours)
         else NO_VALUE,
-        _failing_since_cell(began, minute),
+        _failing_since_cell(first_failure_minute, minute),
         link_or_text(url if is_dead else "", dead),
         _bulk_buttons(name, error, viewer) if is_dead or dead.more else "",
     ]
 
 
-def _failing_since_cell(began: int | None, minute: int) -> str:
-    if began is None:
+def _failing_since_cell(first_failure_minute: int | None, current_minute: int) -> str:
+    if first_failure_minute is None:
         return NO_VALUE
-    if minute - began >= RETENTION_MINUTES[Span.HOUR] - 60:
+    if current_minute - first_failure_minute >= RETENTION_MINUTES[Span.HOUR] - 60:
         return _("over 30 days")
     return display.two_lines(
-        format_duration(60 * max(1, minute - began)), display.timestamp(start_of_minute(began))
+        format_duration(60 * max(1, current_minute - first_failure_minute)),
+        display.timestamp(start_of_minute(first_failure_minute)),
     )
 
 

@@ -1,4 +1,7 @@
-"""Builds the overview page. The most urgent parts are read first, so a timeout loses only the later ones."""
+"""Builds the overview page.
+
+The most urgent sections are read first, so that a query timeout leaves out only the less urgent ones.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -39,7 +42,7 @@ class AttentionLine(NamedTuple):
 
 
 def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
-    """Return the overview's HTML, or nothing if the user may not see it."""
+    """Return the overview's HTML, or an empty string if the user may not see the overview."""
     viewer = OverviewViewer.for_request(request)
     if viewer is None:
         return ""
@@ -47,13 +50,15 @@ def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
     readers = databases.metrics_readers(
         aliases_with_jobs() if databases.main_site_of(site) is site else [conf.jobs_database()]
     )
-    own, sites = readers[0], databases.site_names_by_alias(site) | {conf.jobs_database(): site.name}
-    with original_routing():  # so that an outbox's site reports the same concerns as the main overview
+    site_metrics, sites = readers[0], databases.site_names_by_alias(site) | {conf.jobs_database(): site.name}
+    # Ignore which database this site has selected. The site of an outbox's database would otherwise treat
+    # that database as the jobs' database, and report different problems than the main overview does.
+    with original_routing():
         context = _attention_context(readers, viewer, sites)
-    own.failed |= own.lacks_tables
-    if not own.failed:
-        own.read(partial(_add_metrics_context, context, own, viewer))
-    gaps = [display.missing_metrics_message(figures) for figures in readers if figures.failed]
+    site_metrics.failed |= site_metrics.lacks_tables
+    if not site_metrics.failed:
+        site_metrics.read(partial(_add_metrics_context, context, site_metrics, viewer))
+    gaps = [display.missing_metrics_message(metrics) for metrics in readers if metrics.failed]
     if gaps and not context["lines"]:
         context |= {"verdict": _("Nothing found in what was checked"), "tone": "warn"}
     context |= {
@@ -69,50 +74,55 @@ def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
 def _attention_context(
     readers: list[Metrics], viewer: OverviewViewer, sites: dict[str, str]
 ) -> dict[str, Any]:
-    found: list[tuple[Concern, Metrics]] = []
-    for figures in readers:
-        figures.read(partial(found.extend, ((each, figures) for each in overview_concerns(figures))))
-    part = ExpandableSection(viewer.request, "attention", COLLAPSED_LINES)
+    concerns: list[tuple[Concern, Metrics]] = []
+    for metrics in readers:
+        metrics.read(partial(concerns.extend, ((each, metrics) for each in overview_concerns(metrics))))
+    section = ExpandableSection(viewer.request, "attention", COLLAPSED_LINES)
     unnamed = (
         None if len(readers) > 1 and databases.has_several_databases(viewer.jobs.admin_site) else readers[0]
     )
     lines = [
-        _attention_line(concern, figures, viewer, sites.get(figures.using), is_named=figures is not unnamed)
-        for concern, figures in _pick_concerns(found, part.row_limit)
+        _attention_line(
+            concern, metrics, viewer, sites.get(metrics.using), show_database=metrics is not unnamed
+        )
+        for concern, metrics in _pick_concerns(concerns, section.row_limit)
     ]
-    text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(found))
+    text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(concerns))
     return {
-        "verdict": text % {"count": len(found)} if found else _("All is well"),
+        "verdict": text % {"count": len(concerns)} if concerns else _("All is well"),
         "tone": badge_colour(lines[0].word) if lines else "good",
         "lines": lines,
-        "rules": {concern.rule for concern, figures in found if figures is readers[0]},
-        "more": part.render_footer(len(found)),
+        "rules": {concern.rule for concern, metrics in concerns if metrics is readers[0]},
+        "more": section.render_footer(len(concerns)),
     }
 
 
-def _pick_concerns(found: Iterable[tuple[Concern, Metrics]], most: int) -> list[tuple[Concern, Metrics]]:
-    """Pick ``most`` concerns round-robin by kind, so that many dead letters can't hide a stuck queue."""
+def _pick_concerns(concerns: Iterable[tuple[Concern, Metrics]], most: int) -> list[tuple[Concern, Metrics]]:
+    """Choose up to ``most`` problems to show, taking one of each kind in turn.
+
+    Taking turns keeps many problems of one kind, such as dead letters, from hiding a stuck queue.
+    """
     seen: Counter[str] = Counter()
     ranked = {}
-    for concern, figures in found:
+    for concern, metrics in concerns:
         seen[concern.word] += 1
-        ranked[seen[concern.word], list(BADGE_LABELS).index(concern.word)] = concern, figures
+        ranked[seen[concern.word], list(BADGE_LABELS).index(concern.word)] = concern, metrics
     return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
 
 
 def _attention_line(
-    concern: Concern, figures: Metrics, viewer: OverviewViewer, site: str | None, *, is_named: bool
+    concern: Concern, metrics: Metrics, viewer: OverviewViewer, site: str | None, *, show_database: bool
 ) -> AttentionLine:
-    job_id = None if figures.failed else figures.read(concern.example)
+    job_id = None if metrics.failed else metrics.read(concern.example)
     line = partial(
         AttentionLine, concern.word, display.badge(BADGE_LABELS[concern.word], badge_colour(concern.word))
     )
     text = display.localize_timestamps(concern.text)
-    if is_named:
-        text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": text}
+    if show_database:
+        text = _("Database %(database)s: %(text)s") % {"database": metrics.using, "text": text}
     if site is None:  # this database has no admin site, so suggest a command
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
-        argument = system.shell_quote(figures.using)
+        argument = system.shell_quote(metrics.using)
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
     if not concern.model:  # no admin page has more details, so show the remedy
         return line(f"{text} {concern.remedy}", "")
@@ -131,15 +141,15 @@ def _attention_line(
     return line(text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0])))
 
 
-def _add_metrics_context(context: dict[str, Any], figures: Metrics, viewer: OverviewViewer) -> None:
-    context["at"] = display.timestamp(figures.at)
-    context["running"] = tables.longest_running_table(figures, viewer)
-    context["workers"] = viewer.may_view("worker") and tables.workers_table(figures, viewer)
-    table = QueueTableBuilder(figures, lambda query: viewer.url("job", "changelist", query=query))
-    queues, part = table.queues(), ExpandableSection(viewer.request, "queues", tables.COLLAPSED_ROWS)
-    backlogs = figures.backlogs(queues[: part.row_limit])
-    context["queues"] = table.build(backlogs)._replace(more=part.render_footer(len(queues)))
-    context["failures"] = error_table.build_table(figures, viewer)
-    hour = tally.counts_over_time(figures.recent_range(60, Span.MINUTE), using=figures.using)
-    context["tiles"] = throughput.summary_tiles(figures, hour, backlogs, context["rules"])
-    context["work"] = throughput.charts_context(figures, hour, viewer.request)
+def _add_metrics_context(context: dict[str, Any], metrics: Metrics, viewer: OverviewViewer) -> None:
+    context["at"] = display.timestamp(metrics.at)
+    context["running"] = tables.longest_running_table(metrics, viewer)
+    context["workers"] = viewer.may_view("worker") and tables.workers_table(metrics, viewer)
+    table = QueueTableBuilder(metrics, lambda query: viewer.url("job", "changelist", query=query))
+    queues, section = table.queues(), ExpandableSection(viewer.request, "queues", tables.COLLAPSED_ROWS)
+    backlogs = metrics.backlogs(queues[: section.row_limit])
+    context["queues"] = table.build(backlogs)._replace(more=section.render_footer(len(queues)))
+    context["failures"] = error_table.build_table(metrics, viewer)
+    last_hour = tally.counts_over_time(metrics.recent_range(60, Span.MINUTE), using=metrics.using)
+    context["tiles"] = throughput.summary_tiles(metrics, last_hour, backlogs, context["rules"])
+    context["work"] = throughput.charts_context(metrics, last_hour, viewer.request)

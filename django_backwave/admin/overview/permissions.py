@@ -22,23 +22,27 @@ class OverviewViewer:
 
     @classmethod
     def for_request(cls, request: HttpRequest, *, site_name: str | None = None) -> Self | None:
-        """Return the viewer, or None unless the user may see every job: metrics can't be split by tenant."""
+        """Return the viewer, or None if the user may not see every job.
+
+        The overview's metrics cover all jobs, so they would reveal the jobs that are hidden from this user.
+        """
         name = site_name or getattr(request, "current_app", None)
         name = name or getattr(request.resolver_match, "namespace", None)
         named = [site for site in all_sites if site.name == name] or [admin.site]
-        # Several sites may share a name. In that case, all of them must grant access.
-        pages = [site.get_model_admin(Job) for site in named if site.is_registered(Job)]
-        open_pages = [
+        # Several admin sites may have this name, and any of them may be serving the request. So require
+        # access on all of them.
+        job_admins = [site.get_model_admin(Job) for site in named if site.is_registered(Job)]
+        permitted_admins = [
             page
-            for page in pages
+            for page in job_admins
             if isinstance(page, JobAdmin)
             and page.admin_site.has_permission(request)
             and page.has_view_permission(request)
             and not page.visible(request)
         ]
-        if not pages or open_pages != pages:
+        if not job_admins or permitted_admins != job_admins:
             return None
-        viewer = cls(request, open_pages[0])
+        viewer = cls(request, permitted_admins[0])
         return viewer if viewer.url("job", "changelist") else None
 
     def may_view(self, what: str) -> bool:
@@ -48,7 +52,10 @@ class OverviewViewer:
     def url(
         self, model: str, page: str, *keys: Any, query: Mapping[str, str] | None = None, site: str = ""
     ) -> str:
-        """Return a page's URL, by default on this site, or "" if the user may not view the model."""
+        """Return an admin page's URL, or "" if the user may not view the model.
+
+        ``site`` names the admin site to link to. The default is the site that shows this overview.
+        """
         return (
             admin_url(f"{model}_{page}", *keys, site=site or self.jobs.admin_site.name, query=query)
             if self.may_view(model)

@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import link_or_text
 
-#: The maximum number of rows in an expanded section. Each row costs queries.
+#: The maximum number of rows in an expanded section. It is capped because each row needs extra queries.
 MAX_EXPANDED_ROWS = 200
 
 

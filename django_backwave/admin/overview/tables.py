@@ -25,17 +25,17 @@ COLLAPSED_ROWS = 50
 MAX_RUNNING_JOBS = 5
 
 
-def longest_running_table(figures: Metrics, viewer: OverviewViewer) -> Table:
+def longest_running_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
     """List the jobs that have been running longest."""
     rows = []
-    for job in figures.longest_running_jobs(MAX_RUNNING_JOBS):
+    for job in metrics.longest_running_jobs(MAX_RUNNING_JOBS):
         progress = Progress.read(job.progress)
         message = progress.message if progress and viewer.may_view("payload") else ""
         name = link_or_text(viewer.url("job", "change", job.pk), display.wrappable_name(job.name))
         rows.append(
             [
                 display.two_lines(name, _("attempt %(number)s") % {"number": job.start_number}),
-                format_duration(seconds_between(job.started_at, figures.at)),
+                format_duration(seconds_between(job.started_at, metrics.at)),
                 display.two_lines(display.progress_bar(progress), message) if progress else NO_VALUE,
             ]
         )
@@ -47,18 +47,18 @@ def longest_running_table(figures: Metrics, viewer: OverviewViewer) -> Table:
     )
 
 
-def workers_table(figures: Metrics, viewer: OverviewViewer) -> Table:
-    """List the silent workers, and then the live ones."""
-    found = [*figures.silent_workers, *sorted(figures.workers, key=lambda worker: worker.name)]
-    part = ExpandableSection(viewer.request, "workers", COLLAPSED_ROWS)
-    rows = [_worker_row(worker, figures, viewer) for worker in found[: part.row_limit]]
+def workers_table(metrics: Metrics, viewer: OverviewViewer) -> Table:
+    """Return the table of workers. Those that have stopped sending heartbeats come before the live ones."""
+    found = [*metrics.silent_workers, *sorted(metrics.workers, key=lambda worker: worker.name)]
+    section = ExpandableSection(viewer.request, "workers", COLLAPSED_ROWS)
+    rows = [_worker_row(worker, metrics, viewer) for worker in found[: section.row_limit]]
     columns = {_("Worker"): TEXT_COLUMN, _("Slots in use"): "bw-done", _("Seen"): COUNT_COLUMN}
     return Table(
-        _("Workers"), columns, rows, build_reason("no-worker").remedy, part.render_footer(len(found))
+        _("Workers"), columns, rows, build_reason("no-worker").remedy, section.render_footer(len(found))
     )
 
 
-def _worker_row(worker: Worker, figures: Metrics, viewer: OverviewViewer) -> list[Any]:
+def _worker_row(worker: Worker, metrics: Metrics, viewer: OverviewViewer) -> list[Any]:
     served = (
         _("all queues") if worker.queues is None else display.name_list(without_comma_lists(worker.queues))
     )
@@ -66,12 +66,12 @@ def _worker_row(worker: Worker, figures: Metrics, viewer: OverviewViewer) -> lis
         excluded = display.name_list(without_comma_lists(worker.excluded_queues))
         served = format_html(_("all queues except {queues}"), queues=excluded)
     seen = _("%(duration)s ago") % {
-        "duration": format_duration(max(1, seconds_between(worker.seen_at, figures.at)))
+        "duration": format_duration(max(1, seconds_between(worker.seen_at, metrics.at)))
     }
     return [
         display.two_lines(link_or_text(viewer.url("worker", "change", worker.name), worker.name), served),
-        display.progress_bar(Progress(figures.busy_slots(worker), worker.concurrency, "")),
+        display.progress_bar(Progress(metrics.busy_slots(worker), worker.concurrency, "")),
         display.two_lines(display.badge(BADGE_LABELS["silent"], badge_colour("silent")), seen)
-        if worker in figures.silent_workers
+        if worker in metrics.silent_workers
         else seen,
     ]

@@ -23,7 +23,11 @@ type AttemptSeries = tuple[list[int], list[int]]
 
 
 class ChartPeriod(NamedTuple):
-    """A chart's time axis, with a tick every ``tick_every`` steps. Formats are for the ``date`` filter."""
+    """A time range that the charts can show, which consists of ``steps`` minutes or hours.
+
+    The axis is labelled at every multiple of ``tick_every`` minutes or hours. ``tick_format`` formats these
+    labels and ``step_format`` the bars' tooltips, both in the syntax of Django's ``date`` filter.
+    """
 
     label: Any
     steps: int
@@ -40,14 +44,18 @@ PERIODS = {
 }
 
 
-def available_periods(figures: Metrics) -> dict[str, ChartPeriod]:
-    """Return the selectable periods, including "since the newest worker started" if within a week."""
-    now = minute_of(figures.at)
-    start = max((minute_of(each.started_at) for each in figures.workers), default=0)
+def available_periods(metrics: Metrics) -> dict[str, ChartPeriod]:
+    """Return the time ranges that the user can choose for the charts.
+
+    If a live worker started within the last week, they include "since the newest worker started".
+    """
+    now = minute_of(metrics.at)
+    start = max((minute_of(each.started_at) for each in metrics.workers), default=0)
     if not 0 < now - start <= PERIODS["week"].steps * Span.HOUR:
         return PERIODS
     span = Span.MINUTE if now - start < RETENTION_MINUTES[Span.MINUTE] else Span.HOUR
-    # Exclude the minute or hour of the start itself, which includes failures from the previous workers.
+    # Leave out the minute or hour in which the worker started. It may include failures from before the
+    # restart, which would look like failures of the new worker.
     steps = now // span - start // span
     hourly_period = PERIODS["day" if steps <= 24 else "week"]
     base = PERIODS["hour"] if span is Span.MINUTE else hourly_period
@@ -56,9 +64,9 @@ def available_periods(figures: Metrics) -> dict[str, ChartPeriod]:
     return PERIODS | {"start": base._replace(label=label, steps=steps, tick_every=tick_every)}
 
 
-def selected_period(figures: Metrics, request: HttpRequest) -> ChartPeriod:
+def selected_period(metrics: Metrics, request: HttpRequest) -> ChartPeriod:
     """Return the period that the user selected for the charts and the error table."""
-    return available_periods(figures).get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
+    return available_periods(metrics).get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
 
 
 class Tile(NamedTuple):
@@ -71,31 +79,34 @@ class Tile(NamedTuple):
 
 
 def summary_tiles(
-    figures: Metrics, hour: AttemptSeries, backlogs: Mapping[str, Backlog], rules: set[str]
+    metrics: Metrics, last_hour: AttemptSeries, backlogs: Mapping[str, Backlog], violated_rules: set[str]
 ) -> list[Tile]:
-    """Return the five summary tiles. ``rules`` are the ids of the violated rules, which turn tiles red."""
-    done, failed = map(sum, hour)
+    """Return the five large numbers at the top of the overview.
+
+    ``violated_rules`` has the ids of violated monitoring rules. Each turns the related tile red.
+    """
+    done, failed = map(sum, last_hour)
     share = failed / max(1, done + failed)
-    age, queue = max(((age, queue) for queue, age in figures.due_ages.items()), default=(0.0, ""))
-    (busy, slots), workers = figures.slots, len(figures.workers)
-    rest = BoundedCount(more=not figures.queue_heads.keys() <= backlogs.keys())
+    age, queue = max(((age, queue) for queue, age in metrics.due_ages.items()), default=(0.0, ""))
+    (busy, slots), workers = metrics.slots, len(metrics.workers)
+    rest = BoundedCount(more=not metrics.queue_heads.keys() <= backlogs.keys())
     return [
         Tile(
             _("Jobs per minute"),
-            format_rate(sum(hour[0][-5:]) / (4 + figures.at.second / 60)),
+            format_rate(sum(last_hour[0][-5:]) / (4 + metrics.at.second / 60)),
             _("over the last 5 minutes"),
         ),
         Tile(
             _("Failed attempts, last hour"),
             f"{failed:,}",
             _("%(share)s of all attempts") % {"share": format_percent(share)},
-            "failing" in rules,
+            "failing" in violated_rules,
         ),
         Tile(
             _("Oldest due job"),
             format_duration(age) if queue else NO_VALUE,
             queue,
-            bool(queue and rules & {"late", "no-worker", "unserved", "unserved-lane"}),
+            bool(queue and violated_rules & {"late", "no-worker", "unserved", "unserved-lane"}),
         ),
         Tile(
             _("Slots in use"),
@@ -121,11 +132,14 @@ def format_percent(share: float) -> str:
     return "< 0.1 %" if 0 < share < 0.001 else f"{format_rate(round(share * 100, 1))} %"
 
 
-def charts_context(figures: Metrics, hour: AttemptSeries, request: HttpRequest) -> dict[str, Any]:
-    """Return the charts' context. Failures get their own chart, or many successes would dwarf them."""
-    period = selected_period(figures, request)
-    steps, by_minute = figures.recent_range(period.steps, period.span), period.span is Span.MINUTE
-    series = hour if period is PERIODS["hour"] else tally.counts_over_time(steps, using=figures.using)
+def charts_context(metrics: Metrics, last_hour: AttemptSeries, request: HttpRequest) -> dict[str, Any]:
+    """Return the template context for the charts of succeeded and of failed attempts.
+
+    The two are separate charts, because on a shared scale a few failures would be too small to see.
+    """
+    period = selected_period(metrics, request)
+    steps, by_minute = metrics.recent_range(period.steps, period.span), period.span is Span.MINUTE
+    series = last_hour if period is PERIODS["hour"] else tally.counts_over_time(steps, using=metrics.using)
     times = [timezone.localtime(start_of_minute(step)) for step in steps]
     labels = [dateformat.format(at, period.step_format) for at in times]
     ticks = {
@@ -148,6 +162,6 @@ def charts_context(figures: Metrics, hour: AttemptSeries, request: HttpRequest) 
         "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *series, strict=True)
     )
     choices = [
-        (each, url_with_parameter(request, "span", key)) for key, each in available_periods(figures).items()
+        (each, url_with_parameter(request, "span", key)) for key, each in available_periods(metrics).items()
     ]
     return {"periods": choices, "period": period, "charts": drawn, "rows": rows}

@@ -41,9 +41,11 @@ _CONDITION_BADGES = {
 
 @dataclass
 class ScheduleDisplay:
-    """A schedule, prepared for templates. ``declared`` is its definition in this process's code, if any.
+    """A schedule, prepared for the admin's templates.
 
-    ``last_job`` is the status's ``working_job``, and ``last_phase`` is its phase if it is ready.
+    ``declared`` is the schedule's definition in this process's code, if it has one. ``last_job`` is the job
+    that does the work of the latest occurrence. If that job is ready, ``last_phase`` says whether it is due,
+    retrying or scheduled.
     """
 
     status: Status
@@ -72,7 +74,7 @@ class ScheduleDisplay:
 
     @property
     def own_rule(self) -> str:
-        """The cron or interval rule that applies when there is no override."""
+        """The schedule's cron or interval rule, ignoring any override that an operator has set."""
         return self.declared.rule.text if self.declared else self.row.rule
 
     @property
@@ -88,9 +90,10 @@ class ScheduleDisplay:
         return display.wrappable_name(self.row.name)
 
     def badge(self) -> SafeString:
-        """Render the schedule's condition as a badge, with the actor who paused it, if any."""
+        """Render the schedule's health, such as "on time" or "late", as a badge. Name who paused it."""
         badge = display.badge(*_CONDITION_BADGES[self.status.condition])
-        # This is not a Condition, because scripts read those from backwave_status and would alert on a retry.
+        # "Retrying" is shown only here, and is not a member of the Condition enum. backwave_status prints
+        # those members, and monitoring scripts would raise an alert for a harmless retry.
         if self.status.condition is Condition.ON_TIME and self.is_retrying:
             badge = display.badge(_("last job is retrying"), "warn")
         by = self.row.paused_by
@@ -104,7 +107,7 @@ class ScheduleDisplay:
         return _("code, time overridden by %(actor)s") % by if row.override else _("code")
 
     def rule(self) -> SafeString:
-        """Render the effective rule, with its explanation and time zone."""
+        """Render the cron or interval rule that is in effect, with its meaning in words and its time zone."""
         rule = self.status.rule
         code = format_html("<code>{}</code>", rule.when if rule else self.row.effective_rule)
         if rule is None:
@@ -114,7 +117,10 @@ class ScheduleDisplay:
         )
 
     def upcoming(self) -> Any:
-        """Render the next three occurrences, with UTC as the tooltip. Intervals use the current time zone."""
+        """Render the schedule's next three run times, each with its UTC time as the tooltip.
+
+        Cron rules are shown in their own time zone, and interval rules in the user's current time zone.
+        """
         upcoming = self.status.upcoming(3)
         if isinstance(self.status.rule, IntervalRule):
             with suppress(OverflowError):
@@ -167,7 +173,10 @@ class ScheduleDisplay:
 
 
 def only_sent_celery_task(job: Job | LastJob) -> bool:
-    """Whether a job's success means only that it has sent a Celery task."""
+    """Whether this is a succeeded job of a Celery beat schedule.
+
+    Such a job only sends the Celery task, so its success says nothing about the task's outcome.
+    """
     return job.name == BEAT_JOB and job.state == SUCCEEDED
 
 
@@ -177,6 +186,6 @@ def task_sent_badge() -> SafeString:
 
 
 def occurrence_cells(local: datetime) -> tuple[Any, str, str, str]:
-    """Return an occurrence's weekday, local time, offset and UTC."""
+    """Return the table cells for one run time of a schedule: weekday, local time, UTC offset and UTC time."""
     here, utc = (f"{each:%Y-%m-%d %H:%M:%S}".removesuffix(":00") for each in (local, local.astimezone(UTC)))
     return WEEKDAYS_ABBR[local.weekday()], here, f"{local:%:z}", utc

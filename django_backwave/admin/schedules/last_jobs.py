@@ -26,12 +26,13 @@ MAX_JOBS = 10
 def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: AdminSite) -> Table | None:
     """Return a table of the schedule's recent jobs that the user may see, or None if there are none.
 
-    Only a schedule's key distinguishes its jobs. Without that key, the table lists all jobs of the same name.
+    A job doesn't record which schedule enqueued it. A schedule that runs one job at a time gives its jobs a
+    common key, by which they are found. For other schedules, the table lists all jobs with the same name.
     """
-    jobs = site.is_registered(Job) and site.get_model_admin(Job)
-    if not (isinstance(jobs, JobAdmin) and jobs.has_view_permission(request)):
+    job_admin = site.is_registered(Job) and site.get_model_admin(Job)
+    if not (isinstance(job_admin, JobAdmin) and job_admin.has_view_permission(request)):
         return None
-    visible = jobs.get_queryset(request).defer(*jobs.list_defer)
+    visible = job_admin.get_queryset(request).defer(*job_admin.list_defer)
     last, now = schedule.status.last_job, schedule.status.at
     if schedule.definition is None or schedule.definition.one_at_a_time:
         title, query = _("Last jobs"), {"key": overlap_key(schedule.row.id)}
@@ -40,8 +41,8 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
         )
     else:
         title, query = _("Last jobs of this name"), {"job": schedule.job_name}
-        walk = IndexWalk(unindexed=name_equals(schedule.job_name))
-        ids = [job.pk for job in read_page(visible, walk, size=MAX_JOBS).rows]
+        plan = IndexWalk(unindexed=name_equals(schedule.job_name))
+        ids = [job.pk for job in read_page(visible, plan, size=MAX_JOBS).rows]
     ids += filter(None, [schedule.row.job_id])
     tasks = tasks_sent_by(ids, using=visible.db)
     if task := schedule.status.sent_task:
@@ -50,7 +51,7 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
     found = list(visible.filter(pk__in=ids).order_by("-enqueued_at", "-pk"))
     if not found:
         return None
-    details = jobs.details(request, found)
+    details = job_admin.details(request, found)
     return Table(
         title,
         dict.fromkeys((_("Job"), _("State"), _("Enqueued"), capfirst(_("run time or age"))), TEXT_COLUMN),

@@ -58,10 +58,12 @@ else:
     schedules = lazy_module("schedules")
     scheduling = lazy_module("features.schedules.definition")
 
-#: This permission lets a user run any job with any arguments, so no other permission implies it.
+#: The permission to add, edit and delete stored schedules. Such a schedule can run any job with any
+#: arguments, so no other permission includes this one.
 STORE_PERMISSION = "django_backwave.store_schedule"
 
-#: Each button's function, and its messages for "changed" and "nothing changed".
+#: For each button on a schedule's page: the function that it calls, the message if that changed something,
+#: and the message if it didn't.
 _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
     "pause": (
         lambda name, actor: schedules.pause(name, actor=actor),
@@ -87,9 +89,10 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
 
 
 def _jobs_transaction_if_needed(request: HttpRequest) -> AbstractContextManager[object]:
-    """Open a transaction on the jobs' database for a POST under ATOMIC_REQUESTS.
+    """Open a transaction on the jobs' database, if this is a POST that runs inside any transaction.
 
-    Without it, writes are refused when only another database has ATOMIC_REQUESTS.
+    ATOMIC_REQUESTS may be set only for another database. BackWave would then refuse to write to the jobs'
+    database, because that write would not be rolled back together with the request.
     """
     in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
     return atomic_write(jobs_database()) if in_transaction and request.method == "POST" else nullcontext()
@@ -100,7 +103,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     """Shows schedules with custom views, because a schedule declared in code may have no row yet."""
 
     def get_urls(self) -> list[Any]:
-        """Return the URL patterns. Each view lists the permissions it needs besides ``view_schedule``."""
+        """Return the URL patterns. Every view needs ``view_schedule``, plus the permissions listed here."""
         pages: dict[str, tuple[Callable[..., HttpResponse], list[str]]] = {
             "changelist": (self._list_view, []),
             "add": (self._edit_view, [STORE_PERMISSION]),
@@ -136,7 +139,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
                     else view(request)
                 )
         except (InvalidJob, ScheduleNotFound) as error:
-            # The text of a key function's error may quote the arguments.
+            # An InvalidJob message may quote the job's arguments, for example if its key function failed.
+            # So users without view_payload see only the error's class.
             secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)
             text = _("Nothing was changed: %(error)s") % {"error": type(error).__name__}
             messages.error(request, text if secret else str(error))
@@ -144,9 +148,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def _list_view(self, request: HttpRequest) -> HttpResponse:
         after, typed = (request.GET.get(name, "")[:NAME_LENGTH].replace("\0", "") for name in ("after", "q"))
-        survey = schedule_reads.StatusReader(declarations.declared_rules(), using=jobs_database())
+        reader = schedule_reads.StatusReader(declarations.declared_rules(), using=jobs_database())
         size = self.list_per_page
-        found = survey.page(after=after, search=clean_input(typed), size=size + 1)
+        found = reader.page(after=after, search=clean_input(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
         shown = self._build_displays(request, found[:size])
         return self.render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
@@ -202,9 +206,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
         title: Any,
         status: schedule_reads.Status | None,
     ) -> HttpResponse:
-        """Show a form, with a preview of the next times once the input is valid, and save it on request.
+        """Show a form, with a preview of the next run times once it is valid, and save it on "Save".
 
-        The Save button submits the rule that was previewed, so a rule can't be saved without its preview.
+        The Save button submits the rule that was previewed. If the user has edited the rule since then, it
+        is previewed again instead of being saved.
         """
         times = (
             list(map(schedule_display.occurrence_cells, scheduling.next_occurrences(form.rule, 5)))
@@ -248,10 +253,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self._schedule_url())
 
     def _button_view(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
-        """Apply a button on POST, then redirect back. A GET (after a login, for example) only redirects."""
+        """On POST, pause, resume or run the schedule, or remove its override. Then redirect back.
+
+        A GET (after a login, for example) only redirects.
+        """
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
-            # Choose the database explicitly, as in the other operations.
+            # With shards, select this page's database explicitly, so that the change is made in that shard.
             with shards.in_database(shards.alias_if_sharded(jobs_database())):
                 has_changed = act(status.row.id, actor=operations.actor_of(request))
             if has_changed:
