@@ -15,7 +15,8 @@ from django_backwave.core.states import JobState
 def schema_sends_task_signals(schema: str | None) -> bool:
     """Whether Django's task signals are sent for jobs with this schema. Celery tasks use Celery's signals.
 
-    This depends on the row, not on the task, because a worker that doesn't know the task may end its job.
+    The job's stored schema decides, and not its task, because a worker that doesn't know the task may still
+    end the job, for example when its lease expires.
     """
     return schema != celery.SCHEMA
 
@@ -67,7 +68,7 @@ _NO_RECORD = logging.makeLogRecord({})
 
 
 def has_listeners(signal: Signal) -> bool:
-    """Whether a signal has any receiver other than those in ``_IGNORED_RECEIVER_IDS``."""
+    """Whether a signal has a receiver other than Django's logging and this package's ``TASKS`` warning."""
     return any(entry[0][0] not in _IGNORED_RECEIVER_IDS for entry in signal.receivers)
 
 

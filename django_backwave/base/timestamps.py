@@ -1,4 +1,4 @@
-"""Converts instants: inside the package they are aware and in UTC, users see them as Django does."""
+"""Converts between the package's datetimes, which are aware and in UTC, and those that follow ``USE_TZ``."""
 
 import zoneinfo
 from datetime import UTC, datetime
@@ -8,14 +8,14 @@ from django.utils import timezone
 
 
 def to_project_datetime(value: datetime) -> datetime:
-    """Return an aware instant as users see it: aware in UTC under USE_TZ, else naive local time."""
+    """Convert an aware UTC datetime for users: unchanged with ``USE_TZ``, and naive local time without it."""
     if settings.USE_TZ:
         return value
     return timezone.make_naive(value, zoneinfo.ZoneInfo(settings.TIME_ZONE))
 
 
 def to_utc(value: datetime) -> datetime:
-    """Return any datetime as an aware one in UTC; a naive one is local time."""
+    """Convert a datetime to an aware one in UTC. A naive one is taken to be in ``settings.TIME_ZONE``."""
     if value.tzinfo is UTC:
         return value
     if timezone.is_naive(value):

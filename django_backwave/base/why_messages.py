@@ -12,17 +12,17 @@ from django_backwave.base.timestamps import to_utc
 from django_backwave.reasons import Reason
 
 
-def build_reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
-    """Build a ``Reason`` from the template with the key ``wording``, in the active language.
+def build_reason(template_key: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
+    """Build a ``Reason`` from the template called ``template_key``, in the active language.
 
-    The value ``seconds`` is formatted as a duration for the placeholder ``time``.
+    The ``values`` fill the template's placeholders. ``%(time)s`` shows the value ``seconds`` as a duration.
     """
-    text, remedy, act, operation = WORDINGS.get(wording) or SUMMARIES[wording]
+    text, remedy, act, operation = WORDINGS.get(template_key) or SUMMARIES[template_key]
     until, seconds = until and to_utc(until), values.get("seconds")
     shown = {name: _format_value(value) for name, value in values.items()}
     shown["time"] = _("an unknown time") if seconds is None else format_duration(seconds)
     shown["until"] = until and f"{until:%Y-%m-%d %H:%M:%S} UTC"
-    code = wording.partition("/")[0]
+    code = template_key.partition("/")[0]
     return Reason(
         code=code,
         text=text % shown,
@@ -34,26 +34,28 @@ def build_reason(wording: str, /, *, until: datetime | None = None, **values: An
     )
 
 
-def with_celery_remedy(said: Reason) -> Reason:
+def with_celery_remedy(reason: Reason) -> Reason:
     """Return the reason with its remedy replaced by the Celery version, if there is one."""
-    return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
+    return replace(reason, remedy=str(_CELERY_REMEDIES.get(reason.code, reason.remedy)))
 
 
-def with_sqlite_caveat(said: Reason) -> Reason:
+def with_sqlite_caveat(reason: Reason) -> Reason:
     """If the remedy is to add workers, append that this doesn't help atomic jobs on SQLite."""
     return (
-        replace(said, remedy=f"{said.remedy} {_SQLITE_CAVEAT}") if said.code in _ADD_WORKERS_CODES else said
+        replace(reason, remedy=f"{reason.remedy} {_SQLITE_CAVEAT}")
+        if reason.code in _ADD_WORKERS_CODES
+        else reason
     )
 
 
-def without_worker_advice(said: Reason) -> Reason:
+def without_worker_advice(reason: Reason) -> Reason:
     """Remove any advice to start or add workers, which would only wait for SQLite's write lock."""
-    return replace(said, remedy="") if said.code in _START_WORKERS_CODES | _ADD_WORKERS_CODES else said
+    return replace(reason, remedy="") if reason.code in _START_WORKERS_CODES | _ADD_WORKERS_CODES else reason
 
 
-def with_pending_cancel(said: Reason) -> Reason:
+def with_pending_cancel(reason: Reason) -> Reason:
     """Append a sentence saying that a cancel is pending. Used for a job whose worker is gone."""
-    return replace(said, text=f"{said.text} {_PENDING_CANCEL}")
+    return replace(reason, text=f"{reason.text} {_PENDING_CANCEL}")
 
 
 def quote_if_unprintable(text: str) -> str:
@@ -73,7 +75,11 @@ def _format_value(value: Any) -> Any:
 
 
 class ReasonTemplate(NamedTuple):
-    """The message templates for one reason. ``operation`` names the function in ``operations`` to fix it."""
+    """The message templates for one reason why a job is not running.
+
+    ``text`` describes the situation, and ``remedy`` says what to do. ``act`` is true if a person has to act.
+    ``operation`` names the function in ``django_backwave.operations`` that applies the remedy.
+    """
 
     text: Any
     remedy: Any = ""
@@ -127,7 +133,7 @@ _CELERY_REMEDIES = {
 
 #: The templates by reason code. A suffix after "/" marks a variant of the same code.
 WORDINGS = {
-    # No usable row.
+    # Reasons for a job whose row is missing or can't be read.
     "no-row": ReasonTemplate(_("The database %(database)s has no job with this id."), _WHY_NO_ROW, act=True),
     "no-row/dated": ReasonTemplate(
         _("The database %(database)s has no job with this id, which was made %(time)s ago."),
@@ -153,7 +159,7 @@ WORDINGS = {
         _("Look for a migration or another transaction that locks the tables, then ask again."),
         act=True,
     ),
-    # Ended.
+    # Reasons for a job that has ended.
     "succeeded": ReasonTemplate(_("It succeeded %(time)s ago.")),
     "cancelled": ReasonTemplate(
         _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
@@ -232,7 +238,7 @@ WORDINGS = {
         _("The job %(job)s (%(state)s) of its key has taken its place, so it can't be requeued."),
         _("Once that job has succeeded, discard this one as done, so that the jobs after it run."),
     ),
-    # Running.
+    # Reasons for a job that is running.
     "lease-lapsed": ReasonTemplate(
         _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")
     ),
@@ -268,7 +274,7 @@ WORDINGS = {
         ),
         act=True,
     ),
-    # After other jobs.
+    # Reasons for a job that waits for other jobs.
     "after": ReasonTemplate(
         ngettext_lazy(
             "It comes after %(name)s, which is %(state)s.",
@@ -363,7 +369,7 @@ WORDINGS = {
         _("If the work is still wanted, requeue that job, and this one unless it comes back with it."),
         operation="requeue",
     ),
-    # Under a limit.
+    # Reasons for a job that waits under a limit.
     "old-workers": ReasonTemplate(
         _("Only workers of an older release could take it, and those start no jobs under a limit."),
         _("Finish the deploy."),
@@ -408,7 +414,7 @@ WORDINGS = {
     "limit-turn/first": ReasonTemplate(
         _("It is the next job of the lane %(lane)s, and needs its turn and a free slot.")
     ),
-    # Not started.
+    # Other reasons why a job has not started.
     "waiting": ReasonTemplate(
         _("It waits for something that this release does not know."),
         _("Ask with the release that enqueued it."),
@@ -617,7 +623,7 @@ WORDINGS = {
         _("Look for action=delivery_put_off in the logs of its workers, which need the jobs' database."),
         act=True,
     ),
-    # Schedules.
+    # Reasons why a schedule has not enqueued its job.
     "no-schedule": ReasonTemplate(
         _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
         _("Check the name with manage.py backwave_status."),

@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 #: The start of ``struct tcp_info``. It unpacks ``tcpi_retransmits`` and ``tcpi_last_ack_recv``.
 _TCP_INFO = struct.Struct("=2xB53xI")
 
-#: Fewer retransmissions in a row happen on a healthy network too.
+#: A peer counts as dead only after this many retransmissions in a row. Fewer happen on healthy networks too.
 _FAILED_RETRANSMISSIONS = 3
 
 
@@ -37,7 +37,7 @@ class ProcessStat(NamedTuple):
 
 
 class ProcessWatch:
-    """Tells whether a process has exited. Its ``stat`` file stays open, so a reused pid can't mislead."""
+    """Tells whether a process has exited. It keeps ``/proc/PID/stat`` open, so pid reuse can't confuse it."""
 
     def __init__(self, pid: int) -> None:
         self._stat: int | None = None
@@ -70,7 +70,7 @@ def has_signal_handler(number: int) -> bool:
     return False
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
+def keep_alive(sock: socket.socket, *, every: int, probes: int) -> bool:
     """Set TCP keepalive options, and return whether they were set.
 
     A socket is left unchanged if its keepalives are turned off, or already have custom settings.
@@ -79,15 +79,15 @@ def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
         tcp = socket.IPPROTO_TCP
         options = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
         with suppress(OSError), socket.socket() as fresh:  # a Unix socket has no such options
-            is_on = end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-            if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in options):
+            is_on = sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            if is_on and all(sock.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in options):
                 for option, value in options.items():
-                    end.setsockopt(tcp, option, value)
+                    sock.setsockopt(tcp, option, value)
                 return True
     return False
 
 
-def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
+def is_unacknowledged(sock: socket.socket, *, seconds: float) -> bool:
     """Whether a socket keeps resending data to a peer that has acknowledged nothing for ``seconds``.
 
     A peer that merely stops reading doesn't count, because it is sent probes instead of data. The result is
@@ -95,8 +95,8 @@ def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
     """
     if sys.platform == "linux":
         with suppress(OSError, struct.error):
-            if not end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
-                info = end.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            if not sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
                 retransmissions, milliseconds_since_ack = _TCP_INFO.unpack(info)
                 return bool(
                     retransmissions >= _FAILED_RETRANSMISSIONS and milliseconds_since_ack >= seconds * 1000

@@ -1,6 +1,7 @@
 """Processes, sockets, signals and memory on Linux and macOS."""
 
-import _signal  # type: ignore[import-not-found]  # ``signal`` adds enums, which take ten times as long
+# ``_signal`` is used directly, because the ``signal`` module converts to enums, which is ten times slower.
+import _signal  # type: ignore[import-not-found]
 import faulthandler
 import os
 import resource
@@ -91,7 +92,8 @@ OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGHUP, signal.SIGQUIT)
 #: Signals that scripts send to other kinds of worker, for example after rotating logs. Workers ignore them.
 USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 
-#: Whether a worker and its runner can both read from one socket, which a batch needs for its permits.
+#: Whether a worker can send several jobs to a runner at once. Both processes must be able to read from the
+#: same socket, so that the worker can take back the permissions for jobs that have not started.
 SUPPORTS_RUNNER_BATCHES: bool = True
 
 
@@ -154,7 +156,10 @@ def start_process(
     apart: bool = False,
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Start a child that inherits the ``handles``. With ``apart``, Ctrl-C won't reach it. Raises OSError."""
+    """Start a child process that inherits the ``handles``. Raises OSError.
+
+    With ``apart``, the child gets its own session, so that Ctrl-C doesn't reach it.
+    """
     return subprocess.Popen(command, env=environment, pass_fds=handles, start_new_session=apart, **options)  # noqa: S603
 
 
@@ -170,7 +175,7 @@ def start_tied_process(command: Sequence[str]) -> subprocess.Popen[bytes]:
 
 
 def become_runner() -> None:
-    """Prepare a child started with ``apart`` to run handlers, and for ``kill_self_and_subprocesses``."""
+    """Make Linux kill this runner, and not its worker, when the system runs out of memory."""
     with suppress(OSError):  # when out of memory, Linux should kill this process and not the worker
         Path("/proc/self/oom_score_adj").write_text("1000")
 
@@ -198,12 +203,12 @@ def children_of(pid: int) -> set[int]:
 
 
 def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
-    """Make a child stop along with this process. ``was_signalled``: a stop signal has caused the stop."""
+    """Ask a child to stop with SIGTERM. Only the Windows version uses ``was_signalled``."""
     process.terminate()
 
 
 def listen_for_stop() -> None:
-    """In a child, make ``forward_stop`` arrive as SIGTERM. On POSIX that needs no setup."""
+    """In a child, make ``ask_child_to_stop`` arrive as SIGTERM. On POSIX that needs no setup."""
 
 
 def terminate(pid: int) -> None:
@@ -241,13 +246,14 @@ class SocketPair:
     def __init__(self, parent_files: ExitStack, child_files: ExitStack) -> None:
         """Create the pair. Raises OSError.
 
-        The caller must close ``child_files`` after ``hand_over``, and ``parent_files`` after the child exits.
+        The caller must close ``child_files`` after ``share_with_child``, and ``parent_files`` after the child
+        has exited.
         """
         near, far = socket.socketpair()
         self.near, self.handle = parent_files.enter_context(near), child_files.enter_context(far).fileno()
 
     def hand_over(self, pid: int) -> None:
-        """Pass the other end to the started child. On POSIX it is already inherited. Raises OSError."""
+        """Pass the child its end of the pair. On POSIX this does nothing, as the child has inherited it."""
 
 
 def inherited_socket(handle: int) -> socket.socket:
@@ -257,7 +263,7 @@ def inherited_socket(handle: int) -> socket.socket:
 
 def duplicate_socket(handle: int) -> socket.socket:
     """Return a second handle for a socket that a library owns."""
-    # Without the flag, ``setdefaulttimeout`` would make Python switch the socket to non-blocking.
+    # Without SOCK_NONBLOCK, ``setdefaulttimeout`` would make Python switch the socket to non-blocking.
     return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=os.dup(handle))
 
 
@@ -274,7 +280,7 @@ def handle_of(descriptor: int) -> int:
 
 
 def descriptor_of(handle: int) -> int:
-    """In the child: return the file descriptor for a number from ``handle_of``."""
+    """In the child: return the file descriptor for a number from ``handle_from_descriptor``."""
     return handle
 
 
@@ -283,27 +289,30 @@ def make_non_inheritable(handle: int) -> None:
     os.set_inheritable(handle, False)
 
 
-def read_at(descriptor: int, most: int, position: int) -> bytes:
+def read_at(descriptor: int, max_bytes: int, position: int) -> bytes:
     """Read from a file that a child has written."""
-    return os.pread(descriptor, most, position)
+    return os.pread(descriptor, max_bytes, position)
 
 
-def socket_waiter(end: socket.socket) -> Callable[[float | None], object]:
+def socket_waiter(sock: socket.socket) -> Callable[[float | None], object]:
     """Return a function that waits for the socket with a timeout, and returns whether it is readable."""
     readable = select.poll()  # select() fails for a descriptor above 1,023
-    readable.register(end, select.POLLIN)
+    readable.register(sock, select.POLLIN)
     return lambda seconds: readable.poll(None if seconds is None else seconds * 1000)
 
 
-def read_socket(end: socket.socket, most: int) -> bytes:
+def read_socket(sock: socket.socket, max_bytes: int) -> bytes:
     """Read from a socket that is readable."""
-    return os.read(end.fileno(), most)
+    return os.read(sock.fileno(), max_bytes)
 
 
-def write_nonblocking(end: socket.socket, data: bytes) -> int:
-    """Write the bytes that fit, and return their count. Faster than ``send``, which polls for room first."""
+def write_nonblocking(sock: socket.socket, data: bytes) -> int:
+    """Write as many bytes as the socket accepts without blocking, and return their count.
+
+    This uses ``os.write``, because ``socket.send`` is slower: it polls the socket first.
+    """
     try:
-        return os.write(end.fileno(), data)
+        return os.write(sock.fileno(), data)
     except BlockingIOError:
         return 0
 
@@ -312,7 +321,7 @@ def write_nonblocking(end: socket.socket, data: bytes) -> int:
 
 
 def has_default_action(number: int) -> bool:
-    """Whether a signal is neither handled nor ignored. ``faulthandler.register`` is only seen on Linux."""
+    """Whether a signal is neither handled nor ignored. Handlers set by C code are only seen on Linux."""
     return signal.getsignal(number) is signal.SIG_DFL and not has_signal_handler(number)
 
 

@@ -1,8 +1,8 @@
 """Finds and kills the subprocesses that a runner has started, on Linux and macOS.
 
-All of them are suspended with SIGSTOP first. Otherwise one could see its input pipe close, and treat partial
-input as complete. When a suspended process group's parent dies, the kernel resumes the group with a SIGHUP,
-which the group may ignore. So a group is killed before its parent.
+All of them are suspended with SIGSTOP before any is killed. Otherwise one could see its input pipe close, and
+treat partial input as complete. When a suspended process group's parent dies, the kernel sends the group
+SIGHUP and resumes it. The group may ignore SIGHUP and keep running, so a group is killed before its parent.
 """
 
 import os
@@ -15,8 +15,8 @@ from pathlib import Path
 
 from django_backwave.system.linux import ProcessStat, signal_on_pipe_close
 
-#: This signal makes a runner write its stack and die. A job's handler that caught it would keep running, so a
-#: rarely used real-time signal is chosen where the system has one.
+#: This signal makes a runner write its stack and die. If a job's code caught the signal, the runner would
+#: keep running. So where possible, this is a real-time signal that applications rarely use.
 STACK_SIGNAL: int | None = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
 
 #: This signal makes a runner raise ``Stopped`` in the job's handler. Linux only.
@@ -24,9 +24,10 @@ UNWIND_SIGNAL: int | None = signal.SIGRTMIN + 10 if sys.platform == "linux" else
 
 
 class RunnerSubprocesses:
-    """The other processes in a runner's session. Some leave its process group, as timeout(1) does.
+    """Finds and kills a runner's subprocesses, by listing the runner's session.
 
-    macOS can't list them. There, only ``kill_with_runner`` works, and only for the runner's own group.
+    The process group would not do, because some programs leave it, as timeout(1) does. macOS can't list a
+    session, so there only ``kill_with_runner`` works, and only for the runner's own process group.
     """
 
     def __init__(self, runner: int, tether: int) -> None:
@@ -48,7 +49,8 @@ class RunnerSubprocesses:
             with suppress(OSError):
                 stat = ProcessStat.read(pid)
                 born = (stat.started + 1) / os.sysconf("SC_CLK_TCK")
-                # The clocks are read in this order so that a pause between the reads can't hide a subprocess.
+                # Convert ``since`` to the boot clock. Reading that clock first means that a pause between the
+                # two reads makes ``ahead`` too small, so that no new subprocess is missed.
                 ahead = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
                 if not stat.is_dead and born >= since + ahead:
                     return True
@@ -77,9 +79,13 @@ class RunnerSubprocesses:
                     time.sleep(0.005)
 
     def signal_runner(self, number: int, send: Callable[[int], object]) -> None:
-        """Send the runner a final signal through ``send``, without letting any subprocess see it react."""
+        """Send the runner a signal that ends it, by calling ``send(number)``.
+
+        Its subprocesses are suspended or killed first, so that none reacts to the runner's end.
+        """
         if number == STACK_SIGNAL:
-            # Subprocesses in the runner's own group stay suspended when it dies. Other groups would resume.
+            # If all subprocesses are in the runner's own process group, suspending them is enough, because
+            # they stay suspended when it dies. Other groups would resume, so they are killed below.
             groups = _groups_before_their_parents(_suspend_session(self._runner))
             if all(group == self._runner for group in groups):
                 send(number)

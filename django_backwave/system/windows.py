@@ -3,7 +3,7 @@
 # ruff: noqa: E402
 import sys
 
-assert sys.platform == "win32"  # noqa: S101 - elsewhere, type checkers skip the rest
+assert sys.platform == "win32"  # noqa: S101 - makes type checkers skip this file on other systems
 
 import msvcrt
 import os
@@ -85,7 +85,7 @@ __all__ = [
     "write_nonblocking",
 ]
 
-#: Ctrl-C and Ctrl-Break. SIGTERM can only come from this process.
+#: On Windows, Ctrl-C and Ctrl-Break ask for a clean stop. SIGTERM is raised only by ``listen_for_stop``.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
 
 OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = ()
@@ -97,7 +97,7 @@ SUPPORTS_RUNNER_BATCHES: bool = False
 #: Exit codes from this value upwards mean that the process died of a system exception.
 _FIRST_CRASH_CODE = 0xC0000000
 
-#: The job objects that ``start_tied_process`` has created, by the id of the started process.
+#: The Windows job object (a process group) of each process from ``start_dependent_process``, by its pid.
 _job_objects: dict[int, RunnerSubprocesses] = {}
 
 _cached_process_watch = cache(ProcessWatch)
@@ -110,7 +110,8 @@ def at_fork(**_: Callable[[], object]) -> None:
 def unsupported_python_reason() -> str | None:
     """Require a 64-bit Python 3.13 or newer.
 
-    In older versions the clock ticks only every 16 ms, and a worker tells a runner's jobs apart by time.
+    In older versions, the monotonic clock ticks only every 16 ms on Windows. That is too coarse, because a
+    worker uses timestamps to tell a runner's jobs apart.
     """
     bits, (major, minor) = sys.maxsize.bit_length() + 1, sys.version_info[:2]
     if bits == 64 and (major, minor) >= (3, 13):
@@ -214,22 +215,23 @@ def is_orphan(parent: int) -> bool:
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process still runs. Check the job objects first, because the pid may have been reused."""
+    """Whether a process still runs. A pid outside this process's job objects counts as ended, and reused."""
     if not any(pid in each.pids() for each in _job_objects.values()):
         return False
-    with closing(ProcessWatch(pid)) as life:
-        return not life.has_exited
+    with closing(ProcessWatch(pid)) as watch:
+        return not watch.has_exited
 
 
 def children_of(pid: int) -> set[int]:
-    """Return all descendants of a process from ``start_tied_process``, and none for any other process."""
+    """Return all descendants of a process from ``start_dependent_process``, and none for other processes."""
     return _job_objects[pid].pids() if pid in _job_objects else set()
 
 
 def forward_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
-    """Set the child's stop event, if it has called ``listen_for_stop``.
+    """Ask a child to stop by setting its stop event, which exists if it has called ``listen_for_stop``.
 
-    Otherwise kill the child, unless Ctrl-C has caused the stop, which has reached the whole console already.
+    A child without that event is killed, unless ``was_signalled`` is true. Ctrl-C has then already reached
+    every process of the console, including the child.
     """
     is_asked = process.poll() is None and StopEvent.set_for(process.pid)
     if not (is_asked or was_signalled):
@@ -251,7 +253,7 @@ terminate = kill
 
 
 def kill_self_and_subprocesses() -> None:
-    """Kill this process. The job object from ``become_runner`` then kills the subprocesses."""
+    """Kill this process. The job object from ``prepare_runner_process`` then kills the subprocesses."""
     kill(os.getpid())
 
 
@@ -264,16 +266,17 @@ def describe_exit(code: int) -> str:
 
 
 class SocketPair:
-    """A socket can't be inherited reliably, so the child inherits a pipe with the ``socket.share`` data.
+    """A socket pair to a child process.
 
-    This process keeps both ends open. The pair uses TCP, and a reset at the child's death would drop the
-    child's last messages.
+    On Windows a socket can't be inherited reliably. So the child inherits a pipe, and rebuilds its socket
+    from the ``socket.share`` data in that pipe. This process keeps the child's end open too. Otherwise the
+    child's death would reset the TCP connection, and its last messages would be lost.
     """
 
     def __init__(self, parent_files: ExitStack, child_files: ExitStack) -> None:
         self.near, self._far = map(parent_files.enter_context, socket.socketpair())
-        for end in self.near, self._far:
-            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for sock in self.near, self._far:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         reading, self._writing = os.pipe()
         child_files.callback(os.close, reading)
         child_files.callback(os.close, self._writing)
@@ -285,25 +288,25 @@ class SocketPair:
 
 
 def inherited_socket(handle: int) -> socket.socket:
-    """Rebuild the socket from the data that ``SocketPair.hand_over`` has written to the pipe."""
+    """Rebuild the socket from the data that ``SocketPair.share_with_child`` has written to the pipe."""
     with open(descriptor_of(handle), "rb") as pipe:
-        end = socket.fromshare(pipe.read())
-    end.set_inheritable(False)
-    return end
+        sock = socket.fromshare(pipe.read())
+    sock.set_inheritable(False)
+    return sock
 
 
 def duplicate_socket(handle: int) -> socket.socket:
-    """Duplicate the handle."""
+    """Return a second handle for a socket that a library owns."""
     return socket.socket(fileno=socket.dup(handle))
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int) -> bool:
-    """Do nothing: the system's defaults stay."""
+def keep_alive(sock: socket.socket, *, every: int, probes: int) -> bool:
+    """Return False: on Windows, the system's default keepalive settings are left unchanged."""
     return False
 
 
-def is_unacknowledged(end: socket.socket, *, seconds: float) -> bool:
-    """Return False: the system's own limit on resending applies."""
+def is_unacknowledged(sock: socket.socket, *, seconds: float) -> bool:
+    """Return False: Windows isn't asked for this, and drops such a connection after its own retry limit."""
     return False
 
 
@@ -318,7 +321,7 @@ def handle_of(descriptor: int) -> int:
 
 
 def descriptor_of(handle: int) -> int:
-    """Make a descriptor for the handle."""
+    """In the child: return a file descriptor for an inherited Windows handle."""
     return msvcrt.open_osfhandle(handle, os.O_RDWR | os.O_NOINHERIT)
 
 
@@ -327,23 +330,26 @@ def make_non_inheritable(handle: int) -> None:
     os.set_handle_inheritable(handle, False)
 
 
-def read_at(descriptor: int, most: int, position: int) -> bytes:
-    """Seek and read, as Windows has no ``pread``. The child shares the position, but has finished writing."""
+def read_at(descriptor: int, max_bytes: int, position: int) -> bytes:
+    """Read from a position in a file that a child has written.
+
+    Windows has no ``pread``, so this seeks. That moves the child's position too, but it has finished writing.
+    """
     os.lseek(descriptor, position, os.SEEK_SET)
-    return os.read(descriptor, most)
+    return os.read(descriptor, max_bytes)
 
 
-def socket_waiter(end: socket.socket) -> Callable[[float | None], object]:
+def socket_waiter(sock: socket.socket) -> Callable[[float | None], object]:
     """Wait with ``select``. Windows has no ``poll``, and its ``select`` accepts any socket number."""
-    return lambda seconds: select.select([end], [], [], seconds)[0]
+    return lambda seconds: select.select([sock], [], [], seconds)[0]
 
 
-def read_socket(end: socket.socket, most: int) -> bytes:
+def read_socket(sock: socket.socket, max_bytes: int) -> bytes:
     """Read with ``recv``, because a socket is not a file on Windows."""
-    return end.recv(most)
+    return sock.recv(max_bytes)
 
 
-def write_nonblocking(end: socket.socket, data: bytes) -> int:
+def write_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Write nothing, so that the caller sends all the data with ``sendall``."""
     return 0
 
@@ -362,12 +368,12 @@ def catch_without_effect(number: int) -> None:
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:
-    """Do nothing: Windows delivers each signal in a new thread."""
+    """Do nothing, and return an empty mask: Windows can't block signals."""
     return set()
 
 
 def set_signal_mask(mask: set[int]) -> None:
-    """Do nothing: there is no mask."""
+    """Do nothing: Windows has no signal mask."""
 
 
 def pending_signals() -> set[int]:
@@ -426,16 +432,19 @@ def interrupt_after(interrupt: Callable[..., None], *, after: float) -> Iterator
 
 
 def resident_bytes() -> int:
-    """Return this process's working set."""
+    """Return this process's resident memory (its working set) in bytes."""
     return resident_bytes_of(os.getpid())
 
 
 def resident_bytes_of(pid: int) -> int:
-    """Return a process's working set."""
+    """Return another process's resident memory (its working set) in bytes."""
     return int(MemoryCounters.read(pid).resident)
 
 
 def private_bytes_of(pid: int) -> int:
-    """Return the smaller of resident and private bytes, as Windows' private bytes include paged-out ones."""
+    """Estimate a process's resident memory that is not shared, in bytes.
+
+    Windows' count of private bytes includes paged-out memory, so it is capped at the resident size.
+    """
     memory = MemoryCounters.read(pid)
     return int(min(memory.resident, memory.private))

@@ -3,7 +3,7 @@
 # ruff: noqa: E402
 import sys
 
-assert sys.platform == "win32"  # noqa: S101 - elsewhere, type checkers skip the rest
+assert sys.platform == "win32"  # noqa: S101 - makes type checkers skip this file on other systems
 
 import ctypes
 import os
@@ -42,7 +42,7 @@ _SET_EVENT = 0x2
 #: The timeout value for an infinite wait.
 _FOREVER = wintypes.DWORD(0xFFFFFFFF)
 
-#: Process start times and timers may be early by up to this much.
+#: The resolution of Windows' clock. Process start times and timers may be early by up to this much.
 CLOCK_TICK_SECONDS = 0.02
 
 #: Windows measures process times in units of 100 nanoseconds.
@@ -54,19 +54,22 @@ _kernel.OpenEventW.restype = _kernel.CreateEventW.restype = wintypes.HANDLE
 
 
 class _JobObjectLimits(ctypes.Structure):
-    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION of a 64-bit system."""
+    """The Win32 struct JOBOBJECT_EXTENDED_LIMIT_INFORMATION, for 64 bits. Only ``flags`` is used."""
 
     _fields_ = (("times", c_uint64 * 2), ("flags", wintypes.DWORD), ("others", c_uint64 * 15))
 
 
 class _JobObjectPids(ctypes.Structure):
-    """JOBOBJECT_BASIC_PROCESS_ID_LIST."""
+    """The Win32 struct JOBOBJECT_BASIC_PROCESS_ID_LIST, which lists the processes in a job object."""
 
     _fields_ = (("assigned", wintypes.DWORD), ("listed", wintypes.DWORD), ("pids", c_size_t * 1024))
 
 
 class MemoryCounters(ctypes.Structure):
-    """PROCESS_MEMORY_COUNTERS. The extended struct isn't used, because Wine leaves its extra field at 0."""
+    """A process's memory use, as the Win32 struct PROCESS_MEMORY_COUNTERS.
+
+    PROCESS_MEMORY_COUNTERS_EX isn't used, because Wine leaves its extra field at 0.
+    """
 
     _fields_ = (
         ("head", c_uint64),
@@ -110,7 +113,7 @@ class RunnerSubprocesses:
     """The other processes in a runner's job object. Windows kills them all when the object's owner exits."""
 
     def __init__(self, runner: int, tether: int = -1) -> None:
-        """Make the job object. Raises OSError."""
+        """Create a Windows job object, and put the process ``runner`` into it. Raises OSError."""
         self._runner = runner
         self._job: wintypes.HANDLE | None = wintypes.HANDLE(
             _check_win32_result(_kernel.CreateJobObjectW(None, None))
@@ -178,7 +181,7 @@ class StopEvent:
     """A named event that another process sets to ask this one to stop. It lasts until this process exits."""
 
     def __init__(self) -> None:
-        """Make the event. Raises OSError."""
+        """Create the stop event, named after this process's id. Raises OSError."""
         name = _STOP_EVENT.format(pid=os.getpid())
         self._event = wintypes.HANDLE(_check_win32_result(_kernel.CreateEventW(None, True, False, name)))
 

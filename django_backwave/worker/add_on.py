@@ -11,7 +11,7 @@ from django_backwave.worker.watched import Watched
 
 
 class SweepResult(NamedTuple):
-    """The result of a sweep. ``woke``: it made jobs due. ``more``: it has work left."""
+    """The result of a sweep. ``woke`` is true if it made jobs due, and ``more`` if it has work left."""
 
     woke: bool = False
     more: bool = False
@@ -23,8 +23,8 @@ class AddOn:
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         """Create the add-on's objects, without starting any thread."""
         self.runtime = runtime
-        #: The worker runs each of these in its own thread. If one returns before ``runtime.exited`` is set,
-        #: the worker exits.
+        #: The add-on's threads, which the worker starts and monitors. If the ``run`` of one returns before
+        #: ``runtime.exited`` is set, the worker treats that as a crash, and exits.
         self.threads: list[Watched] = []
         #: An optional query. If set, ``sweep`` is called only when the query finds a row. The worker combines
         #: the queries of all add-ons into one statement.
@@ -53,9 +53,9 @@ class AddOn:
     # batch. An exception fails the whole sweep or prune, including later add-ons, and the poller retries it.
 
     def sweep(self) -> SweepResult:
-        """Do work that makes jobs due. Called every few seconds, and before each scan of a drain.
+        """Do work that makes jobs due. Called every few seconds, and before each scan under ``--drain``.
 
-        If the result has ``more`` set, this method is called again immediately, and a drain doesn't end.
+        If the result has ``more`` set, this method is called again immediately, and ``--drain`` doesn't exit.
         """
         return SweepResult()
 
@@ -70,8 +70,9 @@ class AddOn:
         return set()
 
     def announced(self) -> dict[str, Any]:
-        """Return extra arguments for ``register_worker()``, which writes the worker's row.
+        """Return extra keyword arguments for ``register_worker()``, which writes the worker's row.
 
-        The row is written immediately when the set of keys changes.
+        The row is normally written every few seconds. If the returned dict gains or loses a key, the row is
+        written immediately.
         """
         return {}

@@ -22,13 +22,13 @@ BATCH_INTERVAL_SECONDS = 6.0
 #: The pause between two full scans.
 SCAN_INTERVAL_SECONDS = 60.0
 
-#: How long scans are repeated once the clock is known to have gone back. A single scan misses rows that are
+#: After the clock has gone back, scans are repeated for this long, because a single scan misses rows that are
 #: locked or not committed yet.
 REPEAT_SCANS_SECONDS = 900.0
 
 
 class ClockWatch:
-    """Decides when to scan for timestamps to correct. The poller calls both methods in each sweep."""
+    """Decides when to scan jobs for timestamps that were written while the database's clock was ahead."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._rewinder = runtime, Rewinder(runtime.options.lease)
@@ -50,11 +50,12 @@ class ClockWatch:
         self._last, self._seen_at = at, now
 
     def rewind_if_due(self) -> bool:
-        """Correct the next batch if it is due, and return whether any row was corrected."""
+        """Correct the next batch of timestamps if a scan is due, and return whether any row was changed."""
         runtime, now, begins = self._runtime, clock.monotonic(), not self.is_under_way
         if now < self._next_at or (begins and not self._needs_scan):
             return False
-        # Set this first, so that a failing batch doesn't fail every sweep.
+        # Postpone the next scan before running the batch. If the batch raises, the next sweeps then skip it
+        # instead of failing too.
         self._next_at = now + SCAN_INTERVAL_SECONDS
         count = self._rewinder.step(using=runtime.using)
         self._needs_scan &= not begins

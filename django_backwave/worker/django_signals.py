@@ -45,8 +45,8 @@ from django_backwave.worker.running.threads import open_usable_aliases
 
 logger = get_logger("worker")
 
-#: One thread sends the signals of all slots. It gets a connection before waiting handlers do, because it
-#: would fall behind otherwise.
+#: On a full database server, the reporter gets a connection before any waiting handler. Its single thread
+#: sends the signals of all slots, so it would fall behind if it had to queue with them.
 _AHEAD_OF_HANDLERS = connect_timeout.ConnectWait(
     connect_timeout.MAX_SECONDS, head_start=connect_timeout.MAX_SECONDS
 )
@@ -55,8 +55,8 @@ _AHEAD_OF_HANDLERS = connect_timeout.ConnectWait(
 class SignalSender:
     """Sends signals. Use an instance only in the thread that created it.
 
-    Receivers run in a copy of the handler's context. The handler's thread is already using that context's
-    cache clients for its next job, so receivers get separate ones.
+    Receivers run in a copy of the job handler's context. That context's cache clients are already in use by
+    the handler's thread for its next job, so receivers get separate cache clients.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class SignalSender:
     def send_ended(
         self, execution: Execution, report: Report, verdict: SettleVerdict, decision: Decision
     ) -> None:
-        """Send the signals for an attempt's end. The store's verdict decides which ones."""
+        """Send the signals for an attempt's end, chosen by whether and how its outcome was written."""
         job, state = execution.job, decision.state
         if _was_cut_short(report, verdict, decision):
             killed = execution.started_at is not None and report.outcome == Cancelled()
@@ -128,7 +128,7 @@ class SignalSender:
                 self._send(task_finished, backend, task_result=result)
 
     def call(self, function: Callable[[], None]) -> None:
-        """Call an add-on's function with the same connection cleanup that receivers get."""
+        """Call an add-on's function, and reset the thread's database connections before and after it."""
         self._call_with_cleanup(function)
 
     def _send_cut_short(self, job_id: UUID, using: str, *, killed: bool) -> None:
@@ -154,10 +154,11 @@ class SignalSender:
     def _send_task_finished(
         self, execution: Execution, report: Report, state: JobState, decision: Decision
     ) -> None:
-        # Django would log a discarded job as an error, and mail that to ADMINS.
+        # Django's own receiver would log a discarded job as an error, and mail that to ADMINS. So for a
+        # discarded job, send the signal only if the project has a receiver of its own.
         is_discarded = state is JobState.CANCELLED and decision.cause.startswith(DISCARD_CAUSE)
-        is_heard = has_listeners(task_finished) if is_discarded else has_finish_receivers(state)
-        if not (is_heard and execution.sends_task_signals):
+        has_receivers = has_listeners(task_finished) if is_discarded else has_finish_receivers(state)
+        if not (has_receivers and execution.sends_task_signals):
             return
         job = execution.job
         task = task_for_name(job.name)
@@ -188,32 +189,38 @@ class SignalSender:
         return self._call_with_cleanup(execution.earlier_attempts)
 
     def _send(
-        self, signal: Signal, backend: BackWaveBackend, *, within: BaseException | None = None, **given: Any
+        self,
+        signal: Signal,
+        backend: BackWaveBackend,
+        *,
+        within: BaseException | None = None,
+        **arguments: Any,
     ) -> None:
-        send = partial(signal.send_robust, type(backend), **given)
-        for _, answer in self._call_with_cleanup(
+        send = partial(signal.send_robust, type(backend), **arguments)
+        for _, response in self._call_with_cleanup(
             send if within is None else partial(_call_in_except_block, within, send)
         ):
             # Log an outage here, because Django's own log line about the receiver often has no handler.
-            if isinstance(answer, DatabaseError) and is_outage(answer):
-                logger.warning("action=notify_failed error=%s: a signal is lost", type(answer).__name__)
+            if isinstance(response, DatabaseError) and is_outage(response):
+                logger.warning("action=notify_failed error=%s: a signal is lost", type(response).__name__)
 
     def _call_with_cleanup[Given](self, function: Callable[[], Given]) -> Given:
         for alias, cache in self._caches.items():
             caches[alias] = cache  # in this context only
         connect_timeout.slot.set(self._slot)
-        # A receiver's transactions don't belong to the handler's attempt.
+        # Clear the attempt that this context has inherited from the handler. Otherwise a receiver's session
+        # would be named after that attempt, and a sweep could terminate it.
         safeguards.current_attempt.set(("", None))
         with self._cleanup, connect_timeout.override(_AHEAD_OF_HANDLERS):
             return function()
 
     def lend_connections(self) -> None:
-        """Offer this thread's connections to the slots. Called when no signal is waiting to be sent."""
+        """Let waiting slots take this thread's connections. Called when there are no signals to send."""
         self._cleanup.connection_reset.lend()
 
 
 def _was_cut_short(report: Report, verdict: SettleVerdict, decision: Decision) -> bool:
-    """Whether the job has ended without success, and its handler has not reported that itself."""
+    """Whether the job was cancelled or given up, without its handler having logged that failure itself."""
     ended = verdict in (SettleVerdict.APPLIED, SettleVerdict.REFUSED) and decision.state in REQUEUEABLE
     return (ended or verdict is SettleVerdict.CANCELLED) and not report.was_logged
 
@@ -230,18 +237,18 @@ def _read_result(backend: BackWaveBackend, job_id: str) -> JobResult | None:
         return None
 
 
-def _to_database_time(execution: Execution, instant: float | None) -> Any:
-    if instant is None:
+def _to_database_time(execution: Execution, monotonic_time: float | None) -> Any:
+    if monotonic_time is None:
         return None
-    return database_clock.add_seconds(execution.job.claimed_at, instant - execution.claimed_at)
+    return database_clock.add_seconds(execution.job.claimed_at, monotonic_time - execution.claimed_at)
 
 
 def _call_in_except_block(error: BaseException, function: Callable[[], Any]) -> Any:
     """Call a function while ``error`` is being handled, so that Django's log line includes its traceback."""
-    frames = error.__traceback__
+    traceback = error.__traceback__
     try:
         raise error
     except BaseException:
         return function()
     finally:
-        error.__traceback__ = frames
+        error.__traceback__ = traceback

@@ -19,17 +19,18 @@ from django_backwave.store.limits import declarations, gates, lanes
 from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock
 
-#: A scan stops listing lanes after this many statements or lanes. The next scan continues the listing.
+#: Each scan lists the lanes that have jobs, but stops after this many SQL statements or lanes. The next scan
+#: continues from there.
 MAX_LISTING_STATEMENTS = 50
 MAX_LISTED_LANES = 10_000
 
-#: The next listing starts after this multiple of the time that the last one took.
+#: Lanes are listed again only after this multiple of the last listing's duration, to bound the database load.
 LISTING_PAUSE_FACTOR = 10
 
-#: The time between two listings while limited jobs are starting.
+#: While jobs under a limit are being claimed, the worker checks for further lanes this often.
 BUSY_LISTING_SECONDS = 0.5
 
-#: The time between two listings if the code declares no limit.
+#: If the code declares no limit, lanes are unlikely to exist, so the worker lists them at most this often.
 NO_LIMITS_LISTING_SECONDS = 5.0
 
 
@@ -48,7 +49,11 @@ class Lanes:
         random: Callable[[], float] = clock.random,
         monotonic: Callable[[], float] = clock.monotonic,
     ) -> None:
-        """``thorough``: never postpone a listing or a lane, because the caller exits if it finds nothing."""
+        """Create the tracker for the limits that ``tasks`` declare.
+
+        If ``thorough`` is true, every scan lists all lanes, and no lane is skipped to save queries. A caller
+        that exits when it finds no job, such as ``--drain``, needs that.
+        """
         tasks = list(tasks)
         self.declared = code.collect_limit_rules(tasks)
         self._names = {name for task in tasks for name in (task.job_name, *task.aliases)}
@@ -62,25 +67,31 @@ class Lanes:
             monotonic,
             paced,
             long_rests=not thorough,
-            asks_for_turns=not (thorough or strict),  # a strict worker would ask for its later queues too
+            # At a limit that several queues share, a waiting queue can ask other workers to let it go next. A
+            # ``--strict`` worker doesn't, because it would also ask for its lower-priority queues.
+            asks_for_turns=not (thorough or strict),
         )
-        # By queue and limit. The limit whose turn is next comes first.
+        # One claimer per queue and limit. Each inner dict is ordered, and its first limit is tried first.
         self._claimers = defaultdict[str, dict[str, LimitClaimer]](dict)
-        # By queue: the limits that have nothing more to start in this round.
+        # For each queue, the limits whose last claim found no more jobs. Claims skip them until it is reset.
         self._exhausted = defaultdict[str, set[str]](set)
         self._listing: Iterator[tuple[str, list[str]]] | None = None
         self._list_at = -math.inf
 
     def scan(self, queues: Sequence[str] | None, *, may_have_lanes: bool = True) -> dict[str, float]:
-        """Return entries for ``Scanned.due``: ``lanes_name_for(queue)`` for each queue that has lanes."""
-        if self.declared:  # otherwise leave it to ``claim()``, so a worker without lanes makes no query
+        """List the lanes that have jobs, and return the seconds until the driver should claim from them.
+
+        The result goes into ``Scanned.due``. All lanes of a queue share the key ``lanes_name_for(queue)``.
+        """
+        # Without declared limits, skip this query. ``claim()`` makes it if a lane ever turns up.
+        if self.declared:
             self._declare_limits()
         too_soon = self._monotonic() < self._list_at and not self._thorough
         if not too_soon and (may_have_lanes or self._listing):
             self._list_lanes(queues)
         due = {lanes_name_for(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
         if self._listing or (too_soon and self.declared):
-            # No queue has the empty name. This entry only makes the driver scan again at that time.
+            # Add an entry for a queue that can't exist, only to make the driver scan again at ``_list_at``.
             due[lanes_name_for("")] = max(0.001, self._list_at - self._monotonic())
         return due
 
@@ -97,13 +108,13 @@ class Lanes:
             if (step >= MAX_LISTING_STATEMENTS or count > MAX_LISTED_LANES) and not self._thorough:
                 self._listing = listing
                 break
-        rest = LISTING_PAUSE_FACTOR * (self._monotonic() - began)
+        pause = LISTING_PAUSE_FACTOR * (self._monotonic() - began)
         self._list_at = began + (
-            rest if self.declared or self._listing else max(rest, NO_LIMITS_LISTING_SECONDS)
+            pause if self.declared or self._listing else max(pause, NO_LIMITS_LISTING_SECONDS)
         )
 
     def add_notified_lane(self, queue: str, lane: str) -> None:
-        """Add a lane that a notification has named, so that the next claim needs no listing to find it."""
+        """Add a lane that a PostgreSQL notification has named, so that the next claim tries it right away."""
         self._add_lanes([(queue, lane)])
         self._exhausted[queue].discard(limit_of(lane))
 
@@ -118,22 +129,22 @@ class Lanes:
         self._declare_limits()
         claimers = self._claimers[request.queue]
         exhausted = self._exhausted[request.queue]
-        parts: list[ClaimResult] = []
+        results: list[ClaimResult] = []
         for limit in [each for each in claimers if each not in exhausted]:
-            room = request.limit - sum(len(part.jobs) for part in parts)
-            if not room:
+            remaining = request.limit - sum(len(result.jobs) for result in results)
+            if not remaining:
                 break
-            parts.append(self._claim_under_limit(limit, request._replace(limit=room), now))
-            if not parts[-1].more:
+            results.append(self._claim_under_limit(limit, request._replace(limit=remaining), now))
+            if not results[-1].more:
                 exhausted.add(limit)
-        jobs = self._last_claimed = [job for part in parts for job in part.jobs]
-        moved_to_lanes = tuple(each for part in parts for each in part.moved_to_lanes)
+        jobs = self._last_claimed = [job for result in results for job in result.jobs]
+        moved_to_lanes = tuple(each for result in results for each in result.moved_to_lanes)
         self._add_lanes(moved_to_lanes)
         more = bool(moved_to_lanes or claimers.keys() - exhausted)
         if jobs or moved_to_lanes or not more:
             exhausted.clear()
-        again_in = min([BUSY_LISTING_SECONDS if jobs else math.inf, *(part.again_in for part in parts)])
-        needs_release = any(part.needs_release for part in parts)
+        again_in = min([BUSY_LISTING_SECONDS if jobs else math.inf, *(result.again_in for result in results)])
+        needs_release = any(result.needs_release for result in results)
         return ClaimResult(
             jobs, [], moved_to_lanes=moved_to_lanes, needs_release=needs_release, more=more, again_in=again_in
         )
@@ -147,13 +158,14 @@ class Lanes:
         if not claimer.rotation:
             del claimers[limit]
         elif result.jobs:
-            # Move the limit to the end of the line. A limit that started nothing keeps its turn, because
-            # other limits' lanes may wait at the same gate.
+            # Move the limit to the end of the dict, so that the other limits are tried first next time. A
+            # limit that started no job keeps its position, or other limits could always take the capacity
+            # that it shares with them.
             claimers[limit] = claimers.pop(limit)
         return result
 
     def refund_starts(self, attempts: Collection[AttemptKey]) -> None:
-        """Refund the rate limits for jobs of the last claim that were handed back without running."""
+        """Give back the rate-limit capacity used by jobs of the last claim that were released unstarted."""
         gates.refund_starts((job for job in self._last_claimed if job.key in attempts), using=self._using)
 
     def move_to_lanes(
@@ -161,16 +173,17 @@ class Lanes:
     ) -> ClaimResult:
         """Move the limited jobs of an ordinary claim to their lanes, and return the result without them.
 
-        Such a job had waited for parents, or was enqueued before its limit was declared.
+        An ordinary claim finds a limited job if the job had waited for parents, or was enqueued before its
+        limit was declared.
         """
         routes, using = self._setup.routes, self._using
         if self.declared and (limited := [job for job in result.jobs if job.name in routes]):
             own_lanes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
-            went = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=using, now=now)
+            were_moved = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=using, now=now)
             result = result._replace(
                 jobs=[job for job in result.jobs if job.name not in routes],
                 moved_to_lanes=(*result.moved_to_lanes, *((job.queue, lane) for job, lane in own_lanes)),
-                needs_release=not went,
+                needs_release=not were_moved,
             )
         self._add_lanes(result.moved_to_lanes)
         # A claim moves only as many jobs as it asks for, so a tenant behind another's large backlog would

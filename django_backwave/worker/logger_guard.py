@@ -21,7 +21,10 @@ class LoggerGuard:
         self._warn_once = threading.Lock()
 
     def restore(self, suspects: Callable[[], Iterable[str]]) -> None:
-        """Re-enable the loggers. The first time, log the job names from ``suspects``. Thread-safe."""
+        """Re-enable any disabled loggers. Thread-safe.
+
+        The first time, log a warning with the names of the jobs that may be to blame, from ``suspects()``.
+        """
         disabled = [each for each in self._enabled if each.disabled]
         for each in disabled:
             each.disabled = False

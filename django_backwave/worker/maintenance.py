@@ -24,13 +24,15 @@ from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
-#: The pause between two batches of a scan for stranded children, which means every second sweep.
+#: A *stranded* child still waits although its parents have ended. The scan for such jobs pauses this long
+#: between two batches, so it runs in every second sweep.
 STRANDED_BATCH_SECONDS = 6.0
 
-#: The pause between two full scans. Stranded children are rare, so scans should cost an idle worker little.
+#: The pause between two full scans for stranded children. They are rare, so a long pause saves queries.
 STRANDED_SCAN_SECONDS = 60.0
 
-#: How long to wait for the server to end a session. If it takes longer, the next sweep handles the job.
+#: After terminating an abandoned attempt's database session, wait this long for its row locks to be released.
+#: If that takes longer, the next sweep handles the job.
 SESSION_END_WAIT_SECONDS = 0.1
 
 
@@ -58,11 +60,11 @@ class Maintenance:
             *(each.sweeps_for for each in add_ons if each.sweeps_for),
         ]
         self._not_ended: list[AttemptKey] = []  # the attempts whose sessions the server last refused to end
-        self._was_cut_short = False  # the last sweep stopped in the middle of a pass
+        self._was_cut_short = False  # the last sweep had work left, so the next one runs all its steps
 
-    def run_batch(self, chore: MaintenanceTask) -> bool:
+    def run_batch(self, task: MaintenanceTask) -> bool:
         """Run one batch of a maintenance task, and return whether there may be more to do."""
-        return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
+        return {SWEEP: self._sweep, PRUNE: self._prune}[task]()
 
     def sweep_if_draining(self) -> None:
         """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due."""
@@ -82,9 +84,10 @@ class Maintenance:
             runtime.wake(None)
         expired = expire.expire_waiting(using=runtime.using) if expire.expired_job_queries in due else []
         runtime.reporter.report_expired_jobs(expired)
-        freed = self._free_stranded_children()  # first, as it may cancel jobs that have children
-        # The precheck's result is still valid: a parent that has ended since then was already flagged, or had
-        # a fresh latch.
+        # This comes before the latch sweep, because it may cancel jobs whose children must then be unblocked.
+        freed = self._free_stranded_children()
+        # ``due`` needs no refresh, although this sweep may have ended parents since it was computed. Each of
+        # those parents was already flagged or had a fresh latch, so ``sweep_queries`` had found it.
         swept = (
             self._latches.sweep(using=runtime.using)
             if sweep_queries in due or freed
@@ -99,19 +102,23 @@ class Maintenance:
         self._was_cut_short = swept.more or any(each.more for each in others)
         rewound = self._clock_watch.rewind_if_due()
         if freed or swept.unblocked or rewound or any(each.woke for each in others):
-            self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
+            # Feed the driver directly. If the event were queued, ``--drain`` could exit before it arrives.
+            self._feed(Woken(clock.monotonic(), None))
         self._multi_writer_check.check_if_due()
         more = self._was_cut_short or (runtime.options.drain and self._clock_watch.is_under_way)
         return more or expire.BATCH_SIZE in (len(leases), len(expired))
 
     def _expire_leases(self) -> list[expire.ExpiredLease]:
-        """End attempts whose leases have expired. End their sessions first, which may lock the jobs' rows."""
+        """End the attempts whose leases have expired, and return those leases.
+
+        The attempts' database sessions are terminated first, because they may hold locks on the jobs' rows.
+        """
         using = self._runtime.using
-        first = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
-        if self._end_sessions(first):
+        lapsed = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
+        if self._end_sessions(lapsed):
             self._runtime.exited.wait(SESSION_END_WAIT_SECONDS)
         leases = expire.expire(jitter=clock.random, using=using)
-        self._end_sessions([lease.key for lease in leases if lease.key not in first])
+        self._end_sessions([lease.key for lease in leases if lease.key not in lapsed])
         return leases
 
     def _end_sessions(self, keys: list[AttemptKey]) -> bool:
@@ -138,13 +145,15 @@ class Maintenance:
         return bool(count)
 
     def _free_stranded_children(self) -> bool:
-        """Check the next batch of waiting jobs if it is due, and return whether any stranded job was freed.
+        """Free jobs that still wait although their parents have ended, and return whether there were any.
 
-        A drain checks all batches, because the next drain would start with the first batch again.
+        Normally this checks one batch of waiting jobs, and only if that batch is due. Under ``--drain`` it
+        checks all batches, because each new process would otherwise check only the first batch.
         """
         runtime, any_freed = self._runtime, False
         while clock.monotonic() >= self._next_stranded_scan_at:
-            # Set first, so that a failing batch doesn't fail every sweep.
+            # Postpone the next scan before running the batch. If the batch raises, the next sweeps then skip
+            # it instead of failing too.
             self._next_stranded_scan_at = clock.monotonic() + STRANDED_SCAN_SECONDS
             freed = self._stranded_scan.step(using=runtime.using)
             self._poller.round_at = clock.monotonic()

@@ -22,7 +22,8 @@ CHECK_INTERVAL_SECONDS = 180.0
 class MultiWriterCheck:
     """Runs the doctor's check for a multi-writer cluster, in the poller's thread.
 
-    The poller must not sleep between two samples, so each check compares with the previous check's sample.
+    On Galera, other writers are detected by comparing two samples of the commit counters. The poller must not
+    sleep between them, so each check takes one sample, and compares it with the previous check's.
     """
 
     def __init__(self, using: str, *, log: Callable[..., None]) -> None:
@@ -38,7 +39,8 @@ class MultiWriterCheck:
         try:
             self._check_cluster()
         except DatabaseError as error:
-            # A refused query doesn't affect jobs, and the doctor reports it.
+            # Raise only if the connection was lost. A refused query, as for lack of a privilege, doesn't
+            # affect jobs, and ``backwave_doctor`` reports it.
             if may_have_been_applied(error):
                 raise
 
@@ -64,5 +66,5 @@ class MultiWriterCheck:
                 f"{SINGLE_NODE_ADVICE}",
             )
         elif after and (before is None or before.epoch != after.epoch):
-            # This was the first sample, so check again soon.
+            # There is no earlier sample to compare with, so take the second one soon.
             self._due_at = clock.monotonic() + cluster.MIN_SAMPLE_SECONDS

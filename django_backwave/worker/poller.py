@@ -47,11 +47,12 @@ from django_backwave.worker.maintenance import Maintenance
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 
-#: The longest wait for events, because the watchdog expects regular rounds. It equals the longest wait for a
-#: scan at the default ``POLL``, so that an idle poller wakes only once per scan.
+#: The poller waits at most this long for an event, or the watchdog would consider it hung. The value equals
+#: the longest pause between two scans at the default ``POLL``, so an idle poller wakes only once per scan.
 MAX_WAIT_SECONDS = 1.25
 
-#: The shortest sleep to collect more reports. A shorter one would save no wakeup.
+#: The poller may sleep briefly so that more reports arrive for one settle. It skips sleeps shorter than this,
+#: which would gain nothing.
 MIN_GATHER_SECONDS = 0.002
 
 
@@ -81,7 +82,7 @@ class Poller(Watched):
         self.is_drain_complete = False  # set at the end of a drain if no due job was left undone
 
     def run(self) -> None:
-        """Run rounds until the worker has exited."""
+        """Process events and commands until the worker has exited."""
         runtime = self._runtime
         self._poller_queue.poller = threading.current_thread()  # commands from this thread need no wakeup
         configure_worker_connection(runtime.using, lease=runtime.options.lease, name=self.name)
@@ -97,7 +98,8 @@ class Poller(Watched):
     def _verify_drain_complete(self) -> None:
         """Log an error if the drain has left due jobs undone.
 
-        Only the database can tell, because another process may have run or handed back the same jobs.
+        This queries the database, because the worker's own state is not enough: another process may have run
+        the same jobs, or returned them to the queue.
         """
         runtime, names = self._runtime, registry.served_names()
         try:
@@ -124,10 +126,12 @@ class Poller(Watched):
     def _run_round(self) -> None:
         """Feed the queued events to the driver, and execute one command.
 
-        Each result may lead to another command, so a loop over all commands could starve the events.
+        Only one command runs per call. Each result may lead to another command, so a loop until no command is
+        left could keep new events waiting indefinitely.
         """
         runtime, commands = self._runtime, self._poller_queue.commands
-        # Let reports accumulate: waking up for each quick job would cost more than the rest of its handling.
+        # Sleep briefly so that several handlers' reports are handled together. For quick jobs, waking this
+        # thread once per job would cost more than all its other work for that job.
         if (
             not commands
             and (seconds := self._attempts.query_driver(Driver.event_batching_seconds)) >= MIN_GATHER_SECONDS
@@ -145,7 +149,8 @@ class Poller(Watched):
             self.connection = connections[runtime.using]  # the connection may just have been replaced
             if self._failing:  # the server may have ended the idle session during the backoff
                 drop_if_dead(runtime.using)
-            # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.
+            # On SQLite, take turns at writing with other threads and processes. On PostgreSQL and MySQL, both
+            # context managers do nothing.
             with runtime.write_lock.hold(), self._throttle.measure_writes():
                 events = self._execute_with_recovery(commands.popleft())
             for event in events:
@@ -163,19 +168,19 @@ class Poller(Watched):
         sent = [command] if combined is None else [command, combined]
         sent_at = clock.monotonic()  # the driver measures leases and a scan's duration from this time
         try:
-            # Connect, and check for lost commits.
+            # Connect if necessary. After a reconnect, check whether a failover has lost recent commits.
             self._failover.connect_and_check(connections[self._runtime.using])
             if isinstance(command, Settle) and combined is not None:
                 events = self._settle_and_claim(command, combined, sent_at)
             else:
                 events = [self._execute_command(command, sent_at)]
         except Exception as error:
-            # The driver keeps the reports and retries later. Exiting would not help, because the next worker
-            # would get the same error.
+            # Don't exit on an error, because a restarted worker would get the same one. The driver receives
+            # ``CommandFailed``, keeps the unwritten reports, and retries later.
             self._handle_command_error(command, error)
             return [CommandFailed(clock.monotonic(), each) for each in sent]
-        # Only the success of a kind of command that had failed proves a recovery. For example, scans still
-        # work on a full disk.
+        # The database counts as recovered only when a kind of command that had failed succeeds. Another kind
+        # proves nothing: on a full disk, for example, scans still work while settles fail.
         if self._failing and not self._failing.isdisjoint(map(_command_name, sent)):
             self._failing.clear()
             self._runtime.notify_database_recovered()
@@ -229,8 +234,8 @@ class Poller(Watched):
                 verdicts = settle(reports, worker=worker, unroutable_grace=grace, using=using)
                 return Settled(clock.monotonic(), verdicts)
             case ReleaseUnknown(known):
-                # Hand back this worker's leases that the driver doesn't know of. They exist if the reply to a
-                # claim was lost.
+                # Return to the queue the jobs that are leased to this worker but unknown to the driver. Such
+                # leases exist if a claim committed, but its reply was lost.
                 released = release_unknown_leases(known, worker=worker, using=using)
                 self._lanes.refund_starts(released)
                 more = has_unknown_leases(known, worker=worker, using=using)  # locked rows were skipped

@@ -32,8 +32,8 @@ class PollerQueue:
     def take_events(self, timeout: float) -> list[Event]:
         """Wait up to ``timeout`` seconds, and return all queued events, or else a ``Tick``.
 
-        All reports are combined into one ``Finished`` event. A caller other than the poller may take the
-        event that was meant to wake the poller, so it must put a ``Tick`` afterwards.
+        All queued reports are combined into one ``Finished`` event. If a thread other than the poller calls
+        this, it may consume the event that was meant to wake the poller, so it must ``put`` a ``Tick`` next.
         """
         events: list[Event] = []
         reports: list[Report] = []

@@ -76,7 +76,7 @@ class StartupContext:
             setter()
 
     def copy_for_job(self, base: Context) -> Context:
-        """Copy a slot's context and apply the snapshot, so that one job's changes don't reach the next."""
+        """Return a copy of ``base`` with the captured values set. Each job runs in its own copy."""
         context = base.copy()
         if self._setters:
             context.run(self.apply)
@@ -104,8 +104,8 @@ def _script_prefix_setters() -> Iterator[_Setter]:
 def _decimal_context_setters() -> Iterator[_Setter]:
     """Yield a setter for the decimal context, if the project has customised it.
 
-    Options at Python's default are taken from ``DefaultContext``, which the project may have changed after
-    the current context was created.
+    An option that still has Python's built-in value is taken from ``decimal.DefaultContext`` instead. The
+    project may have changed ``DefaultContext`` after this thread's decimal context was created from it.
     """
     chosen = decimal.getcontext().copy()
     for name in _DECIMAL_OPTIONS:

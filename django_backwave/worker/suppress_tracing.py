@@ -15,7 +15,8 @@ def untraced_thread(name: str, body: Callable[[], None]) -> threading.Thread:
     """Return an unstarted thread in which Sentry and OpenTelemetry record nothing automatically."""
 
     def run() -> None:
-        # Some of these threads call the project's code, for example to build a schedule's arguments.
+        # Apply the project's context variables, because some of these threads call the project's code, for
+        # example to build a schedule's arguments.
         startup_context.current.apply()
         with ExitStack() as stack:
             with suppress(Exception):  # an incompatible tracing library must not stop a worker
@@ -26,9 +27,9 @@ def untraced_thread(name: str, body: Callable[[], None]) -> threading.Thread:
 
 
 def sentry_baggage_header() -> dict[str, str]:
-    """Return the header with the project's Sentry organisation, which ``strict_trace_continuation`` needs.
+    """Return a ``baggage`` header with the id of the project's Sentry organisation, taken from its DSN.
 
-    The organisation comes from Sentry's options, never from a request.
+    With ``strict_trace_continuation``, Sentry continues a trace only if this header matches.
     """
     dsn = getattr(sys.modules["sentry_sdk"].get_client(), "parsed_dsn", None)
     organisation = getattr(dsn, "org_id", None)

@@ -21,13 +21,14 @@ logger = get_logger("worker")
 #: How often the heartbeat file is touched.
 TOUCH_INTERVAL_SECONDS = 1.0
 
-#: If the poller or the heartbeat misses more rounds than this, the heartbeat file is no longer touched.
+#: If the poller or the heartbeat makes no progress for this many heartbeat intervals, the heartbeat file is
+#: no longer touched, so that a liveness probe fails.
 MAX_MISSED_ROUNDS = 3
 
 #: How often the memory in use is checked.
 MEMORY_CHECK_SECONDS = 1.0
 
-#: How long after its timeout an atomic handler may still block all other writers on SQLite.
+#: On SQLite, the worker exits if an atomic handler still holds the write lock this long after its timeout.
 WRITE_LOCK_GRACE_SECONDS = 15.0
 
 #: A connection counts as unresponsive after two statement timeouts plus this margin.
@@ -47,7 +48,10 @@ class Watchdog:
         touch: Callable[[], None],
         max_memory: int | None,
     ) -> None:
-        """``touch`` reports that the worker is alive. It isn't called while a ``vital`` thread hangs."""
+        """Create the watchdog for the threads in ``vital`` and ``others``.
+
+        It calls ``touch`` regularly to report that the worker is alive, unless a ``vital`` thread hangs.
+        """
         self._runtime = runtime
         self._attempts = attempts
         self._vital = vital
@@ -57,7 +61,7 @@ class Watchdog:
         self._is_single_writer = not has_row_locks(runtime.using)
         self._touched_at = -TOUCH_INTERVAL_SECONDS
         self._checked_at = self._memory_checked_at = clock.monotonic()
-        # A thread's silence counts from here at the earliest.
+        # For each thread, when the timer that detects its hang was last restarted.
         self._silence_counts_from: dict[Watched, float] = {}
         self.is_over_memory_limit = False
         self.failed = False  # the worker must exit with an error code
@@ -104,7 +108,8 @@ class Watchdog:
             2 * statement_timeout_for(self._runtime.options.lease) + SILENCE_MARGIN_SECONDS,
         )
         if now - self._checked_at > SILENCE_MARGIN_SECONDS:
-            # The whole process was frozen, so the server is not to blame.
+            # This check is itself late, so the whole process was frozen. The threads' delay is then no sign
+            # of a dead server, so restart their timers.
             self._silence_counts_from = dict.fromkeys(self._threads, now)
         self._checked_at = now
         for thread in self._threads:
@@ -132,7 +137,7 @@ class Watchdog:
         resident = system.resident_bytes()
         if resident > self._max_memory:
             self.is_over_memory_limit = True
-            # If no job has run yet, a fresh worker would be just as large.
+            # Exceeding the limit before any job has run is a failure, because a restart would not help.
             self.failed = not self._attempts.query_driver(lambda driver: driver.has_started_jobs)
             self._attempts.feed_immediately(StopRequested(now, patient=True))
             self._runtime.reporter.log(

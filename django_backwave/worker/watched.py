@@ -10,8 +10,10 @@ class Watched:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.round_at = clock.monotonic()  # when the thread last made progress, or its planned wait ends
-        self.connection: Any = None  # the watchdog cuts this if the thread waits on it for too long
+        # When the thread last made progress, or when its planned sleep will end.
+        self.round_at = clock.monotonic()
+        # The thread's database connection. The watchdog shuts it down if the thread hangs.
+        self.connection: Any = None
 
     def run(self) -> None:
         """Do the thread's work until the worker has exited."""

@@ -29,13 +29,16 @@ from django_backwave.worker.database.connections import is_usable
 from django_backwave.worker.database.external_pooler import ConnectionOpener
 from django_backwave.worker.database.sessions import is_worker_connection
 
-#: After waiting this long for another slot's connection, a slot asks for an idle connection to be closed.
+#: After waiting this long for a connection, a slot asks that an idle one be closed, so that the full server
+#: accepts a new one.
 ASK_FOR_ROOM_AFTER_SECONDS = 2.0
 
-#: Handlers wait only for these aliases, so that a full but less important database can't block all slots.
+#: A handler's connect is retried only for these aliases. If a less important database is full, the connect
+#: fails immediately, so that it can't block all slots.
 retried_aliases = {DEFAULT_DB_ALIAS}
 
-#: In a runner, the function that forwards refusals to the worker, which knows about the other slots.
+#: Set only in a runner: the function that reports a refused connect to the worker. Only the worker knows the
+#: other slots, and can close one of their idle connections.
 _forward_refusal: Callable[[Refusal], None] | None = None
 
 
@@ -52,14 +55,14 @@ def install() -> None:
             backend.get_new_connection = _with_connect_retry(backend, backend.get_new_connection)
 
 
-def forward_refusals_to(worker: Callable[[Refusal], None] | None) -> None:
-    """In a runner, set the function that forwards refusals to the worker."""
+def forward_refusals_to(forward: Callable[[Refusal], None] | None) -> None:
+    """In a runner, set the function that reports refused connects to the worker."""
     global _forward_refusal
-    _forward_refusal = worker
+    _forward_refusal = forward
 
 
 def handle_refusal(refusal: Refusal, waiter: slot_connections.ConnectionWaiter | None = None) -> None:
-    """In the worker, log a refusal, and make room if the waiting thread asks for that."""
+    """In the worker, log a refused connect. If the refused thread requests it, close an idle connection."""
     connection_shortage.log_first_refusal(refusal)
     if refusal.room_since is not None:
         slot_connections.ask_for_room(refusal.room_since, waiter)
@@ -68,7 +71,8 @@ def handle_refusal(refusal: Refusal, waiter: slot_connections.ConnectionWaiter |
 def _with_connect_retry(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(connect)
     def get_new_connection(connection: Any, conn_params: dict[str, Any]) -> Any:
-        # A pool does its own waiting, and a subclass of the backend has its own wrapper.
+        # Connect without retries if Django's pool is used, which waits by itself. Do the same for a subclass
+        # of the backend, whose method ``install`` has wrapped separately, so that the retries aren't nested.
         if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
             return connect(connection, conn_params)
         waits = is_worker_connection(connection) or connection.alias in retried_aliases
@@ -81,7 +85,10 @@ def _with_connect_retry(backend: type[Any], connect: Callable[..., Any]) -> Call
 
 
 def _connect_with_retry(connection: Any, params: dict[str, Any], opener: ConnectionOpener) -> Any:
-    """Return a raw connection. Raises the server's refusal when the wait times out, or Stopped."""
+    """Return a raw connection, retrying while the server is full.
+
+    Raises NoRoom if the wait times out, and Stopped if the job is asked to stop meanwhile.
+    """
     alias, comes_first, began = connection.alias, is_worker_connection(connection), clock.monotonic()
     wait = connect_timeout.current.get() or ConnectWait(
         connect_timeout.BRIEF_SECONDS if comes_first else connect_timeout.LONG_SECONDS
@@ -122,7 +129,10 @@ def _try_connect(
 
 
 def _should_give_up(wait: ConnectWait, connection: Any, waited: float) -> bool:
-    """Whether the wait has timed out. A slot that holds another connection may deadlock, so it waits less."""
+    """Whether a connect has waited long enough to fail.
+
+    A slot that already holds another connection gives up sooner, because it may be waiting for itself.
+    """
     return waited >= wait.seconds or (
         waited >= connect_timeout.LONG_SECONDS and slot_connections.slot_holds_another(connection)
     )
@@ -133,7 +143,10 @@ def _may_try_connect(alias: str) -> bool:
 
 
 def _keep_unless_reserved(raw: Any, alias: str) -> Any:
-    """Return a new connection. If the poller or the heartbeat may need its place, close it and raise."""
+    """Return the new connection, unless the poller or the heartbeat may need the server's last free one.
+
+    In that case, close the connection and raise NoRoom.
+    """
     if (
         connection_shortage.was_refused_recently()
         and not reserved.current.is_poller_or_heartbeat()
@@ -146,9 +159,10 @@ def _keep_unless_reserved(raw: Any, alias: str) -> Any:
 
 
 def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, comes_first: bool) -> None:
-    """Record a refusal, and ask for room if the wait has been long enough.
+    """Record a refused connect. After a long enough wait, request that an idle connection be closed.
 
-    The worker's own threads ask immediately, because without them leases expire and no slot gets a job.
+    The worker's own threads (``comes_first``) request that immediately, because while they have no
+    connection, leases expire and no slot gets a job.
     """
     connection_shortage.record_refusal(waiter.alias, comes_first=comes_first)
     since = -math.inf if comes_first else slot_connections.oldest_wait_started_at(waiter)
@@ -162,7 +176,7 @@ def _record_refusal(waiter: slot_connections.ConnectionWaiter, error: str, *, co
 
 
 def _is_raw_usable(raw: Any, connection: Any) -> bool:
-    """Test a connection that was handed over, because it may have died while its slot was idle."""
+    """Test a raw connection taken over from another slot, which may have died while idle. Close it if so."""
     connection.connection = raw
     try:
         with suppress(Exception):

@@ -1,4 +1,4 @@
-"""How long a connect waits on a full server. That depends on the caller, so a context variable holds it."""
+"""Defines how long a connect may wait on a full server. A context variable holds the caller's limit."""
 
 import threading
 from collections.abc import Iterator
@@ -11,22 +11,23 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
 
-#: The wait for the worker's own threads, and for a job that has not started and can go to another worker.
+#: How long a connect waits in the worker's own threads, and for a job that has not started yet. Such a job
+#: can simply be released for another worker.
 BRIEF_SECONDS = 5.0
 
-#: The wait for application code that may hold another connection. If that is the server's last connection,
-#: the wait is a deadlock.
+#: How long a connect waits in application code that may already hold another connection. The wait is limited,
+#: because it is a deadlock if the code itself holds the server's last connection.
 LONG_SECONDS = 60.0
 
-#: The wait for a handler that holds no connection, and so can't deadlock.
+#: How long a connect waits in a handler that holds no other connection, and so can't deadlock.
 MAX_SECONDS = 600.0
 
 
 class ConnectWait(NamedTuple):
-    """How many ``seconds`` a connect may wait.
+    """How many ``seconds`` a connect may wait while the database server is full.
 
-    A stop request on ``switch`` ends the wait early. ``head_start`` moves the waiter up in the line, as if it
-    had already waited that many seconds.
+    A stop request on ``switch`` ends the wait early. Free connections go to the thread that has waited
+    longest, and ``head_start`` counts as that many seconds of extra waiting.
     """
 
     seconds: float
@@ -34,14 +35,17 @@ class ConnectWait(NamedTuple):
     head_start: float = 0.0
 
     def stop_if_requested(self) -> None:
-        """Raise Stopped if a stop was requested. A handler might catch a database error and skip its work."""
+        """Raise Stopped if the job was asked to stop.
+
+        A database error is not used for this, because a handler might catch it and return without its work.
+        """
         if self.switch is not None and (reason := self.switch.reason) is not None:
             raise Stopped(reason)
 
 
 @dataclass(eq=False, slots=True)
 class SlotIdentity:
-    """Identifies one slot. For a sync slot, ``thread`` is its thread and ``ended`` counts its attempts."""
+    """Identifies one slot. A sync slot also has its ``thread``, and counts its ``ended`` attempts."""
 
     thread: threading.Thread | None = None
     ended: int = 0
@@ -50,7 +54,8 @@ class SlotIdentity:
 #: Try once, and don't take a connection from any slot.
 NO_WAIT = ConnectWait(0.0)
 
-#: The wait in this context. None in a thread without the worker's context, such as one a handler started.
+#: How long connects may wait in this context. None in a thread that lacks the worker's context, such as one
+#: that a handler has started.
 current: ContextVar[ConnectWait | None] = ContextVar("backwave_patience", default=None)
 
 #: The current slot. All threads that work for one slot see the same object.
@@ -60,18 +65,19 @@ _FIRST_TRY = ConnectWait(BRIEF_SECONDS)
 
 
 def for_unstarted_job(job: Claimed) -> ConnectWait:
-    """Return the wait for a job that has not started yet.
+    """Return how long a job that has not started yet may wait for a connection, and with what priority.
 
-    Each earlier hand-back gives the job a head start. Otherwise running handlers would always come first.
+    Each time that the job was released before raises its priority. Otherwise running handlers, which wait
+    longer, would get every free connection, and the job would never start.
     """
-    hand_backs = job.attempt - 1 - job.failures
-    return ConnectWait(BRIEF_SECONDS, head_start=hand_backs * BRIEF_SECONDS) if hand_backs > 0 else _FIRST_TRY
+    releases = job.attempt - 1 - job.failures
+    return ConnectWait(BRIEF_SECONDS, head_start=releases * BRIEF_SECONDS) if releases > 0 else _FIRST_TRY
 
 
 @contextmanager
-def override(patience: ConnectWait) -> Iterator[None]:
+def override(wait: ConnectWait) -> Iterator[None]:
     """Use the given wait for all connects within the block."""
-    token = current.set(patience)
+    token = current.set(wait)
     try:
         yield
     finally:

@@ -13,10 +13,12 @@ logger = get_logger("worker")
 #: The maximum time between two connect attempts of a waiting process.
 RETRY_INTERVAL_SECONDS = 0.3
 
-#: How long a request for room stays valid, and how long the process that made room refrains from connecting.
+#: After closing a connection so that another thread or process can connect, this process's slots don't
+#: connect for this long. A request for such a close also expires after this time.
 CONNECT_PAUSE_SECONDS = 2 * RETRY_INTERVAL_SECONDS
 
-#: For this long after a refusal, the process keeps spare connections, and new ones need confirmation.
+#: For this long after a refused connect, slots share their idle connections. Also, a new connection is kept
+#: only if the poller and the heartbeat confirm that they still have theirs.
 RECENT_REFUSAL_SECONDS = 60.0
 
 #: After this long without a refusal, the shortage is over, and the next one is logged again.
@@ -24,7 +26,11 @@ SHORTAGE_OVER_SECONDS = 600.0
 
 
 class Refusal(NamedTuple):
-    """A refused connect. ``room_since`` is when the wait began, or None if the waiter asks for no room."""
+    """A connect that a full server has refused.
+
+    If the refused thread requests that an idle connection be closed for it, ``room_since`` is when its wait
+    began. Otherwise it is None.
+    """
 
     alias: str
     error: str
@@ -47,12 +53,16 @@ def was_refused_recently() -> bool:
 
 
 def was_logged() -> bool:
-    """Whether a shortage is in progress, in which case the worker has already logged it."""
+    """Whether a connection shortage is in progress. The worker has then already logged a warning about it."""
     return clock.monotonic() - _state.refused_at < SHORTAGE_OVER_SECONDS
 
 
 def record_refusal(alias: str, *, comes_first: bool) -> None:
-    """Record a refusal. With ``comes_first`` (the worker's own threads), pause the slots' connects."""
+    """Record a refused connect.
+
+    If one of the worker's own threads was refused (``comes_first``), the slots briefly stop connecting, so
+    that this thread gets the next free connection.
+    """
     with _state.lock:
         _state.refused_at = now = clock.monotonic()
         _state.try_at.setdefault(alias, now + RETRY_INTERVAL_SECONDS / 2)
@@ -66,7 +76,7 @@ def record_connect(alias: str) -> None:
 
 
 def log_first_refusal(refusal: Refusal) -> None:
-    """In the worker, record its own or a runner's refusal, and log it if it begins a new shortage."""
+    """In the worker, record a refused connect of any slot or runner. Log only the first of each shortage."""
     with _state.lock:
         now = clock.monotonic()
         is_new, _state.refused_at, _state.logged_at = (
@@ -96,7 +106,7 @@ def take_turn_to_connect(alias: str) -> bool:
 
 
 def pause_connects(aliases: Iterable[str]) -> None:
-    """Briefly stop this process's slots from connecting, so that another waiter gets the free place."""
+    """Briefly stop this process's slots from connecting, so that another thread or process can connect."""
     _state.try_at |= dict.fromkeys(aliases, clock.monotonic() + CONNECT_PAUSE_SECONDS)
 
 

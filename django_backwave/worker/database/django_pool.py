@@ -31,13 +31,14 @@ def pools_disabled() -> Iterator[None]:
 
 
 def drain_pools() -> None:
-    """Replace the idle connections in all pools. A consumer's process may have pools."""
+    """Replace the idle connections in Django's pools. Workers disable pools, but a consumer may have them."""
     for connection in _pooled_connections():
         if not connection.pool.closed:
             getattr(connection.pool, "drain", connection.close_pool)()  # ``drain`` needs psycopg-pool 3.3
 
 
 def _pooled_connections() -> list[Any]:
-    # Create new wrappers, because the wrappers of the worker's own threads bypass the pool.
+    # Create fresh ``DatabaseWrapper`` objects. In the worker's own threads, ``connections[alias]`` has
+    # settings without the pool, so it can't be used to reach the pool.
     aliases = [alias for alias, settings in connections.settings.items() if settings["OPTIONS"].get("pool")]
     return [each for each in map(connections.create_connection, aliases) if each.vendor == "postgresql"]

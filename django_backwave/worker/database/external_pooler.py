@@ -23,12 +23,16 @@ FIRST_QUERY_TIMEOUT_SECONDS = 2.0
 #: The aliases without a pooler. Their connections need no test query.
 _direct_aliases: set[str] = set()
 
-#: The aliases behind a pooler: a new connection got a server session that was older than the connection.
+#: The aliases known to be behind a pooler. The sign of a pooler is that a new connection gets a server
+#: session that is older than the connection itself.
 pooled_aliases: set[str] = set()
 
 
 class ConnectionOpener:
-    """Opens one connection. If a pooler delays it, it keeps its place in the pooler's queue between tries."""
+    """Opens one connection, over several calls of ``open`` if a full pooler delays it.
+
+    The delayed connection stays open between the calls, so that it keeps its place in the pooler's queue.
+    """
 
     def __init__(self, connection: Any, connect: Callable[[], Any]) -> None:
         self._connection, self._connect = connection, connect
@@ -45,46 +49,49 @@ class ConnectionOpener:
         if self._connection.vendor != "postgresql" or alias in _direct_aliases:
             return self._connect()
         if self._pending is None:
-            began, answer = clock.monotonic(), Future[None]()
+            began, first_query = clock.monotonic(), Future[None]()
             raw = self._connect()
-            self._pending = raw, answer
+            self._pending = raw, first_query
             untraced_thread(
-                "first-query", partial(_detect_pooler, raw, answer, alias=alias, began=began)
+                "first-query", partial(_detect_pooler, raw, first_query, alias=alias, began=began)
             ).start()
-            wait([answer], within)
-        raw, answer = self._pending
-        if not answer.done():
+            wait([first_query], within)
+        raw, first_query = self._pending
+        if not first_query.done():
             raise NoRoom("too many connections: the pooler has no free session, and holds the first query")
         self._pending = None
-        answer.result()
+        first_query.result()
         return raw
 
     def close(self) -> None:
         """Close the connection if it is still waiting at the pooler."""
         if self._pending is not None:
-            raw, answer = self._pending
+            raw, first_query = self._pending
             shutdown_socket(raw)
-            wait([answer], FIRST_QUERY_TIMEOUT_SECONDS)
+            wait([first_query], FIRST_QUERY_TIMEOUT_SECONDS)
             with suppress(Exception):
                 raw.close()
 
 
-def _detect_pooler(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
+def _detect_pooler(raw: Any, first_query: Future[None], *, alias: str, began: float) -> None:
     """Run a connection's first query, and record whether the alias is direct or pooled."""
     try:
         unwrap_connection(raw).autocommit = True  # Django sets the configured value afterwards
         try:
             pid, age = read_session_pid_and_age(raw)
         finally:
-            with suppress(Exception):  # on a lost connection, this error would hide the pooler's own
+            # If the connection is lost, this rollback raises too, which would hide the pooler's error.
+            with suppress(Exception):
                 raw.rollback()  # a no-op, unless an unknown wrapper didn't pass ``autocommit`` on
         if pid == raw.info.backend_pid:
             _direct_aliases.add(alias)
-        elif age > clock.monotonic() - began:  # a different pid is no proof: plain proxies may fake it too
+        # A different pid alone doesn't prove a pooler, because plain proxies may report a fake pid too. A
+        # session that is older than this connection does.
+        elif age > clock.monotonic() - began:
             pooled_aliases.add(alias)
     except Exception as error:
         if raw.closed:
-            answer.set_exception(error)
+            first_query.set_exception(error)
             return
         _direct_aliases.add(alias)  # the server has replied, but doesn't permit the query
-    answer.set_result(None)
+    first_query.set_result(None)

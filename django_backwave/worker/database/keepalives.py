@@ -1,8 +1,9 @@
 """Makes a handler's connection fail within half a minute if its server has vanished.
 
 By default TCP waits for two hours on an idle connection, and for a quarter of an hour after sending a query.
-Keepalives cover the first case, and ``cut_unacknowledged`` the second. ``TCP_USER_TIMEOUT`` would cover both,
-but Linux also applies it to a healthy server that stops reading, as when a ``COPY`` waits for a lock.
+Keepalives cover the first case, and ``shut_down_unresponsive_sockets`` the second. ``TCP_USER_TIMEOUT`` would
+cover both, but Linux also applies it to a healthy server that stops reading, as when a ``COPY`` waits for a
+lock.
 """
 
 import math
@@ -20,7 +21,7 @@ from django_backwave.worker.database.sessions import KEEPALIVE_SECONDS
 #: After this long without a response, client and server each drop the connection.
 DEAD_PEER_SECONDS = 30
 
-#: The first probe is sent after one interval.
+#: The number of keepalive probes that fit into ``DEAD_PEER_SECONDS``, after one initial idle interval.
 _PROBE_COUNT = DEAD_PEER_SECONDS // KEEPALIVE_SECONDS - 1
 
 #: How often sockets are checked for data that the server doesn't acknowledge.
@@ -40,8 +41,8 @@ class _Socket(NamedTuple):
             return False
 
 
-#: The sockets on which ``enable`` has set keepalives. Sockets are stored instead of connections, because
-#: mysqlclient locks a connection during a query.
+#: The sockets on which ``enable`` has set keepalives, and which the watchdog checks. It can't use the
+#: connection objects for that, because mysqlclient locks a connection during a query.
 _watched_sockets: set[_Socket] = set()
 
 _checked_at = -math.inf
@@ -54,12 +55,12 @@ def enable(connection: Any) -> None:
     and with mysqlclient.
     """
     raw = connection.connection
-    if (twin := duplicate_socket(raw)) is None:
+    if (duplicate := duplicate_socket(raw)) is None:
         return
-    with twin:
-        if not system.keep_alive(twin, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT):
+    with duplicate:
+        if not system.keep_alive(duplicate, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT):
             return
-        _watched_sockets.add(_Socket(raw.fileno(), os.fstat(twin.fileno()).st_ino))
+        _watched_sockets.add(_Socket(raw.fileno(), os.fstat(duplicate.fileno()).st_ino))
     if connection.vendor == "postgresql" and connection.autocommit:
         enable_server_keepalives(connection, every=KEEPALIVE_SECONDS, probes=_PROBE_COUNT)
 
@@ -74,9 +75,9 @@ def cut_unacknowledged() -> None:
         if not each.is_open():
             _watched_sockets.discard(each)
             continue
-        with suppress(OSError), system.duplicate_socket(each.descriptor) as twin:
-            if system.is_unacknowledged(twin, seconds=DEAD_PEER_SECONDS) and each.is_open():
-                twin.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError), system.duplicate_socket(each.descriptor) as duplicate:
+            if system.is_unacknowledged(duplicate, seconds=DEAD_PEER_SECONDS) and each.is_open():
+                duplicate.shutdown(socket.SHUT_RDWR)
 
 
 def reset_after_fork() -> None:

@@ -21,8 +21,8 @@ from django_backwave.worker.database.connections import connections_of_all_threa
 #: The thread that has opened each connection.
 _opening_threads: WeakKeyDictionary[Any, threading.Thread] = WeakKeyDictionary()
 
-#: For each connection in a thread that is not a slot's: the slots that have used it, each with the value of
-#: its ``ended`` counter at that time.
+#: For each connection opened outside a slot's own thread: the slots that have used it, each with its count of
+#: ended attempts at that time. Once all those counts have grown, no running attempt uses the connection.
 _using_slots: WeakKeyDictionary[Any, dict[connect_timeout.SlotIdentity, int]] = WeakKeyDictionary()
 
 _closing: Future[None] | None = None

@@ -1,7 +1,8 @@
 """Ends the server's session for a connection that a handler has lost inside a transaction.
 
-The server may not have noticed the loss. The lease doesn't expire, so no sweep would release that session's
-locks. The attempt's name alone doesn't identify the session, because a handler's threads and forks share it.
+The server may not have noticed the loss, and then keeps the transaction's locks. No sweep would end that
+session, because the worker still renews the attempt's lease. The session is found by its id. Its name, which
+is that of the attempt, is ambiguous, because a handler's threads and forks all use it.
 """
 
 from contextlib import suppress
@@ -35,13 +36,13 @@ _handler_has_forked = False
 
 
 def record_transaction(connection: Any, key: AttemptKey) -> None:
-    """Record that a transaction belongs to an attempt. Call this before the session is named after it."""
+    """Record which attempt runs a transaction. Call this before ``attempt_sessions.name_session``."""
     if (opened := _opened.get(connection)) is not None:
         _last_transaction[connection] = key, opened
 
 
 def record_fork() -> None:
-    """Record that a handler is about to fork. This process can't see the child's transactions."""
+    """Record that a handler is about to fork. The child may open sessions named after the same attempt."""
     global _handler_has_forked
     _handler_has_forked = True
 
@@ -55,9 +56,11 @@ def end_previous_session(connection: Any) -> None:
         return
     key, previous = _last_transaction.pop(connection)
     if _may_be_lost(previous.raw, connection.vendor):
-        with suppress(DatabaseError):  # a lasting error will also hit the caller's next statement
+        # Ignore a database error here. If the problem lasts, the caller's next statement raises it too.
+        with suppress(DatabaseError):
             _end_lost_session(key, previous.session, connection)
-        _last_transaction.pop(connection, None)  # ending the session has recorded another transaction
+        # Ending the session has run a transaction itself, which must not count as the handler's.
+        _last_transaction.pop(connection, None)
 
 
 def _may_be_lost(raw: Any, vendor: str) -> bool:
@@ -69,8 +72,9 @@ def _may_be_lost(raw: Any, vendor: str) -> bool:
 
 def _end_lost_session(key: AttemptKey, lost: int, connection: Any) -> None:
     named = attempt_sessions.find_sessions([key], using=connection.alias)
-    # Behind a pooler the session ids differ, so fall back to the name if no other connection uses it. Check
-    # that after the query, so that ``named`` can't contain a transaction that the check has missed.
+    # Behind a pooler, the stored session id is not the server's. So if exactly one session has the attempt's
+    # name, and no other connection uses that name, it must be the lost one. Other connections are checked
+    # after the query above, so that the check sees every transaction that the query has seen.
     if lost not in named and len(named) == 1 and not _is_name_shared(key):
         [lost] = named
     if lost in named and attempt_sessions.terminate_sessions([key], using=connection.alias, only=lost):
@@ -84,7 +88,8 @@ def _end_lost_session(key: AttemptKey, lost: int, connection: Any) -> None:
 
 
 def _is_name_shared(key: AttemptKey) -> bool:
-    """Whether another connection may have a transaction with this attempt's name."""
-    others = (reference() for reference in _last_transaction.keyrefs())  # other threads add to it meanwhile
+    """Whether another connection may have a transaction whose session is named after this attempt."""
+    # Iterate over a copy of the keys, because other threads may add entries meanwhile.
+    others = (reference() for reference in _last_transaction.keyrefs())
     transactions = (_last_transaction.get(other) for other in others if other is not None)
     return _handler_has_forked or any(each is not None and each[0] == key for each in transactions)

@@ -1,6 +1,7 @@
 """Replaces a thread's connection. A working connection is closed only after its replacement is open.
 
-Otherwise a full server could give the free place to another client, and the worker would lose its leases.
+If the old one were closed first, another client could take a full server's last free connection. The worker
+would then have none, and lose its leases.
 """
 
 from contextlib import suppress
@@ -21,7 +22,7 @@ from django_backwave.worker.database.connections import (
 
 
 def refresh_connection(using: str) -> None:
-    """Replace this thread's connection if it is old, and clear DEBUG's query log. Call between rounds."""
+    """Replace this thread's connection if it is old, and clear DEBUG's query log. Call between statements."""
     connection = connections[using]
     connection.queries_log.clear()
     if connection.connection is not None and needs_replacement(connection) and not connection.in_atomic_block:
@@ -29,7 +30,7 @@ def refresh_connection(using: str) -> None:
 
 
 def drop_if_unusable_after(error: BaseException, using: str) -> None:
-    """Drop this thread's connection if the error has made it unusable. A timeout doesn't."""
+    """Drop this thread's connection if the error has made it unusable. After a mere timeout, it is kept."""
     if requires_reconnect(error) or connections[using].in_atomic_block:
         drop_connection(using)
 
@@ -63,7 +64,7 @@ def _detach_raw(connection: Any) -> Any:
 
 
 def _is_usable_and_writable(connection: Any) -> bool:
-    """Whether the server responds and accepts writes. After a switchover, the old primary only responds."""
+    """Whether the server responds and accepts writes. A demoted primary responds, but is read-only."""
     with suppress(Exception):
         return is_usable(connection) and is_writable(connection.alias)
     return False

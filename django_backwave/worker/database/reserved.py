@@ -16,10 +16,10 @@ from django.db import Error, connections
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_if_dead
 
-#: How long a thread with a new connection waits for the confirmations.
+#: How long a thread with a new connection waits for the poller and the heartbeat to confirm theirs.
 CONFIRM_TIMEOUT_SECONDS = 1.0
 
-#: How often the waiting thread checks for them.
+#: How often that thread checks whether the poller and the heartbeat have confirmed.
 CONFIRM_POLL_SECONDS = 0.01
 
 
@@ -27,13 +27,13 @@ class ConnectionConfirmations:
     """Lets other threads ask the poller and the heartbeat to confirm that each has a working connection."""
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
-        """``wake`` makes both threads begin a round."""
+        """``wake`` must wake the poller and the heartbeat, so that they notice a request to confirm."""
         self._wake = wake
         self._asked_at = self._missed_at = -math.inf
         self._answers: dict[int, float] = {}  # the time of the last confirmation, by thread id
 
     def confirm(self) -> bool:
-        """Ask the poller and the heartbeat, and return whether both have confirmed in time."""
+        """Ask the poller and the heartbeat to test their connections. Return whether both succeed in time."""
         since = self._asked_at = clock.monotonic()
         self._wake()
         while self.confirmed_at() < since:
@@ -48,7 +48,7 @@ class ConnectionConfirmations:
         return self.confirmed_at() < self._missed_at
 
     def confirmed_at(self) -> float:
-        """Return the time of the older of the two threads' latest confirmations."""
+        """Return the last monotonic time as of which the poller and the heartbeat have both confirmed."""
         return min(list(self._answers.values()), default=math.inf)
 
     def is_poller_or_heartbeat(self) -> bool:
@@ -58,7 +58,7 @@ class ConnectionConfirmations:
     def confirm_if_asked(self, using: str) -> None:
         """If a confirmation was requested, test this thread's connection, reconnect if needed, and confirm.
 
-        The poller and the heartbeat call this in each round.
+        The poller and the heartbeat call this in each iteration of their loops.
         """
         thread, now = threading.get_ident(), clock.monotonic()
         if self._answers.setdefault(thread, -math.inf) < self._asked_at:

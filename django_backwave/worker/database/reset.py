@@ -1,7 +1,7 @@
 """Resets a slot's connections from one job to the next, as Django does between requests.
 
-Unlike in a request, a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per
-job. It is closed after a few seconds without use. Behind a pooler, CONN_MAX_AGE does apply, because the
+Unlike in a request, a connection outlives the job even when CONN_MAX_AGE is 0, so that no job pays for a
+connect. It is closed after a few seconds without use. Behind a pooler, CONN_MAX_AGE does apply, because the
 pooler's other clients may be waiting for the session.
 """
 
@@ -26,7 +26,7 @@ from django_backwave.worker.database.reconnect import replace_connection
 
 logger = get_logger("worker")
 
-#: How long a slot that gets no connection sleeps before it hands its job back.
+#: If a slot gets no connection, it sleeps this long before it returns its job to the queue.
 NO_CONNECTION_PAUSE_SECONDS = 1.0
 
 
@@ -39,19 +39,19 @@ class ConnectionReset:
         self._refused_alias: str | None = None  # the jobs' database, if the last job got no connection to it
 
     def before_job(self, needed: str | None = None, job: Claimed | None = None) -> bool:
-        """Replace connections that are dead or suspect, and return whether the job may begin.
+        """Replace connections that are dead or predate an outage, and return whether ``job`` may begin.
 
-        ``needed`` is an alias that must be connected before the job begins. If the slot's last job got no
-        connection, that alias is required for any job. Otherwise the slot would fail job after job, faster
-        than the other slots can run them. ``job`` is the job that is about to begin.
+        ``needed`` is an alias that must be connected before the job begins. If the slot's previous job failed
+        for lack of a connection, that alias must be connected first for any job. Otherwise this slot would
+        fail job after job, faster than the other slots can run them.
         """
         slot_connections.take_back_lent()
         if clock.monotonic() - self._used_at >= known.HEALTH_CHECK_AFTER_SECONDS:
             _drop_connections_unless(known.is_usable)
-        if self._seen_suspect_cutoff != (doubted_at := known.suspect_cutoff()):
-            self._seen_suspect_cutoff = doubted_at
+        if self._seen_suspect_cutoff != (outage_at := known.suspect_cutoff()):
+            self._seen_suspect_cutoff = outage_at
             for connection in known.open_in_this_thread():
-                # A pool, which a consumer may use, doesn't reveal the age of its connections.
+                # Always replace a connection from Django's pool, because its real age is unknown.
                 if known.needs_replacement(connection) or connection.settings_dict["OPTIONS"].get("pool"):
                     replace_connection(connection.alias)
         if (needed := self._refused_alias or needed) is not None and not _try_connect(needed, job):
@@ -69,21 +69,26 @@ class ConnectionReset:
         """
         self._used_at = clock.monotonic()
         used, unreusable = session_changes.end_tracking()
-        open_ones = known.open_in_this_thread()
+        open_connections = known.open_in_this_thread()
         if used:
             self._queried_at = self._used_at
         failed = failed_on is not None
-        kept = [each for each in open_ones if self._keep_or_recycle(each, each in unreusable, failed=failed)]
+        kept = [
+            each
+            for each in open_connections
+            if self._keep_or_recycle(each, each in unreusable, failed=failed)
+        ]
         if failed_on is not None:
             connection = connections[failed_on]
             if connection.connection is None and connection.errors_occurred:
                 self._refused_alias = failed_on
-        if lend and open_ones:
-            slot_connections.lend(kept if kept == open_ones else known.open_in_this_thread())
+        if lend and open_connections:
+            slot_connections.lend(kept if kept == open_connections else known.open_in_this_thread())
 
     def _keep_or_recycle(self, connection: Any, is_unreusable: bool, *, failed: bool) -> bool:
         """Close or replace a connection that the next job should not get. Return True if it was kept."""
-        # A server that a switchover has made read-only still responds, and would fail job after job.
+        # After a failure with a database error, replace the connection even if it still responds. It may lead
+        # to a demoted, read-only primary, on which every later job would fail too.
         is_suspect = failed and connection.errors_occurred
         if not _passes_check(_is_clean, connection) or is_unreusable:
             known.drop_connection(connection.alias)
@@ -101,7 +106,7 @@ class ConnectionReset:
             and connection.alias in external_pooler.pooled_aliases
         ):
             return True
-        # The slot may be busy, but with jobs that don't query.
+        # Close a connection that no job has used for a while, even if the slot is busy with other jobs.
         long_ago = self._used_at - known.IDLE_TIMEOUT_SECONDS
         is_unused = self._queried_at <= long_ago and known.opened_at(connection) <= long_ago
         return is_unused and connection.vendor != "sqlite"
@@ -118,15 +123,15 @@ def close_all() -> None:
     connections.close_all()
 
 
-def _drop_connections_unless(is_fit: Callable[[Any], bool]) -> None:
+def _drop_connections_unless(check: Callable[[Any], bool]) -> None:
     for connection in known.open_in_this_thread():
-        if not _passes_check(is_fit, connection):
+        if not _passes_check(check, connection):
             known.drop_connection(connection.alias)
 
 
-def _passes_check(is_fit: Callable[[Any], bool], connection: Any) -> bool:
+def _passes_check(check: Callable[[Any], bool], connection: Any) -> bool:
     try:
-        return is_fit(connection)
+        return check(connection)
     except Exception:  # any call on a dead connection may raise
         return False
 
@@ -145,7 +150,7 @@ def _try_connect(alias: str, job: Claimed | None) -> bool:
 
 
 def _is_clean(connection: Any) -> bool:
-    """Return whether the next job could use a connection as it is."""
+    """Return whether the next job can reuse a connection: it works, and has no transaction left open."""
     if is_connection_lost(connection):
         return False
     if connection.in_atomic_block or not connection.autocommit or has_raw_transaction(connection):

@@ -24,8 +24,9 @@ from django_backwave.worker.database.connections import drop_if_dead, open_in_th
 #: If an attempt's first query comes later than this, the server may have closed the idle connection.
 LATE_FIRST_USE_SECONDS = 1.0
 
-#: Matches a statement whose effect outlasts its transaction, after any leading comments. ``SQL('`` starts a
-#: statement that psycopg has composed. The store's own PREPARE and ``innodb_lock_wait`` are exempt.
+#: Matches a statement whose effect outlasts its transaction, even after leading comments. ``SQL('`` is how
+#: ``str()`` of a composed psycopg statement begins. This package's own ``PREPARE backwave_...`` and
+#: ``SET innodb_lock_wait...`` don't match.
 _SESSION_CHANGING_STATEMENT = re.compile(
     r"""(?:^|;|SQL\(['"]) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
         (?: SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
@@ -35,7 +36,7 @@ _SESSION_CHANGING_STATEMENT = re.compile(
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
-#: Matches a temporary table or a MySQL variable in the middle of a statement, which must be in lowercase.
+#: Matches the use of a temporary table or an assignment to a MySQL variable, anywhere in lowercased SQL.
 _SESSION_CHANGING_CLAUSE = re.compile(
     r"\binto\s+(?:(?:local\s+|global\s+)?temp(?:orary)?\s|@)|\bpg_temp\b|@\w+\s*:="
 )
@@ -52,8 +53,10 @@ class _ThreadState(threading.local):
         self.is_untracked = False  # true inside ``untracked``
         self.used: set[Any] = set()
         self.unreusable: set[Any] = set()
-        self.counted: set[Any] | None = None  # the connections used inside ``call_with_session_limit``
-        self.counts: dict[Any, int] = {}  # how many of those calls have used each connection's session
+        # The connections used during the current ``call_limiting_session_reuse``, or None outside of it.
+        self.counted: set[Any] | None = None
+        # For each connection, how many calls of ``call_limiting_session_reuse`` have used its session.
+        self.counts: dict[Any, int] = {}
 
 
 _thread = _ThreadState()
@@ -72,9 +75,9 @@ def begin_tracking() -> None:
 def end_tracking() -> tuple[set[Any], set[Any]]:
     """Stop tracking. Return the connections that were used, and the connections that must not be reused."""
     thread = _thread
-    used, spent = thread.used, thread.unreusable
+    used, unreusable = thread.used, thread.unreusable
     thread.used, thread.unreusable, thread.is_tracking = set(), set(), False
-    return used, spent
+    return used, unreusable
 
 
 @contextmanager
@@ -88,7 +91,7 @@ def untracked() -> Iterator[None]:
 
 
 def call_with_session_limit[T](function: Callable[[], T], *, most: int | None) -> T:
-    """Call a function, and retire each session that has now served ``most`` such calls.
+    """Call a function. Mark each connection that ``most`` such calls have used, to be closed after the job.
 
     If ``most`` is None, the limit is one call where CONN_MAX_AGE is 0, and there is no limit otherwise.
     """
@@ -107,7 +110,8 @@ def call_with_session_limit[T](function: Callable[[], T], *, most: int | None) -
 @receiver(connection_created, dispatch_uid="django_backwave.use")
 def _install_tracking(connection: Any, **_: Any) -> None:
     if not _thread.is_slot and (slot := connect_timeout.slot.get()) is not None and slot.thread is None:
-        begin_tracking()  # an async slot gets its thread only in the middle of an attempt
+        # An async slot gets its thread only in the middle of an attempt, so tracking has to begin here.
+        begin_tracking()
         _record_use(connection)
     if not _thread.is_slot or connection not in open_in_this_thread():
         return
@@ -135,7 +139,8 @@ def _record_use(connection: Any) -> bool:
 
 
 def _ensure_live_connection(connection: Any) -> None:
-    # Reconnect only at the first use. Later, a new session might lack a lock that the code believes it holds.
+    # If the attempt's first query comes late, the server may have closed the idle connection, so test it.
+    # Never reconnect at a later query, because the new session would lack any locks that the handler holds.
     if (
         _record_use(connection)
         and clock.monotonic() - _thread.began_at >= LATE_FIRST_USE_SECONDS
@@ -145,7 +150,9 @@ def _ensure_live_connection(connection: Any) -> None:
     if connection.connection is not None:
         type(connection).ensure_connection(connection)
         return
-    with untracked():  # receivers of ``connection_created`` set up every session alike, so that is no change
+    # Don't count the statements of ``connection_created`` receivers as session changes. They run for every
+    # new session, so a fresh connection would have the same state.
+    with untracked():
         type(connection).ensure_connection(connection)
 
 

@@ -19,14 +19,15 @@ from django_backwave.worker.database.reconnect import refresh_connection, replac
 from django_backwave.worker.database.sessions import configure_worker_connection
 from django_backwave.worker.watched import Watched
 
-#: How long a thread waits for its turn before it opens a separate connection.
+#: How long a thread waits for the shared connection before it opens a separate one.
 TURN_TIMEOUT_SECONDS = 1.0
 
-#: How long the connection stays open after urgent work: a little more than the scheduler's poll interval.
+#: After urgent work, the connection stays open for this long. That is a little more than the scheduler's poll
+#: interval, so the scheduler keeps the connection from one poll to the next.
 KEEP_OPEN_SECONDS = 8.0
 
-#: On a full server, non-urgent work goes without a connection for this long before it takes one from a slot.
-#: The delay is long because that slot may not get a connection back if other clients fill the server.
+#: If the shared connection could not be opened for this long, all work counts as urgent, and makes a slot
+#: give up a connection. The delay is long because, on a full server, that slot may never get one back.
 URGENT_AFTER_SECONDS = 300.0
 
 
@@ -64,7 +65,8 @@ class SharedConnection:
                 yield
         finally:
             if watched is not None:
-                watched.connection = None  # or the watchdog might cut the connection in another thread's turn
+                # Clear this, or the watchdog might shut down the connection while another thread uses it.
+                watched.connection = None
             if has_turn:
                 self._end_turn(urgent=urgent)
             else:
@@ -72,7 +74,10 @@ class SharedConnection:
             del connections[using]
 
     def _take_turn(self) -> bool:
-        """Try to acquire the lock. Don't wait for a thread that has held it for long, as it may be hung."""
+        """Try to get exclusive use of the connection, and return whether that succeeded.
+
+        If another thread has held the connection for long, it may be hung, so don't wait for it.
+        """
         left = min(self._taken_at + TURN_TIMEOUT_SECONDS - clock.monotonic(), TURN_TIMEOUT_SECONDS)
         if has_turn := self._lock.acquire(timeout=max(0.0, left)):
             self._taken_at = clock.monotonic()
@@ -96,7 +101,8 @@ class SharedConnection:
     def close(self, *, if_idle: bool = False) -> None:
         """Close the connection unless a thread is using it.
 
-        With ``if_idle``, close it only if it has been idle for a while, or if a slot asks for room.
+        With ``if_idle``, close it only if it has been idle for a while, or if a thread that a full server has
+        refused is waiting for a connection to be closed.
         """
         now = clock.monotonic()
         if (if_idle and now < self._kept_until) or not self._lock.acquire(blocking=False):

@@ -3,8 +3,8 @@
 During a shortage, idle connections go to waiting threads:
 
 - Another slot takes over the open connection. If it were closed, another client could take its place.
-- A runner and the worker's own threads can't use a slot's connection. They ask for *room*: an idle slot or
-  runner then closes its connection, and lets the others connect first.
+- A runner and the worker's own threads can't use a slot's connection. They make a *close request*: an idle
+  slot or runner then closes its connection, and pauses its own connects so that the requester gets in.
 - A slot doesn't keep its connection for its next job, which may not need one, or may query from another
   thread. The connection becomes a *spare*, which the next connect of any slot takes.
 """
@@ -28,7 +28,7 @@ from django_backwave.worker.database.connections import (
 
 
 class _ConnectInfo(NamedTuple):
-    """A connection's parameters and slot. If ``params`` is None, no other thread may take it over."""
+    """The parameters and the slot that opened a connection. ``params`` is None if it can't be shared."""
 
     params: dict[str, Any] | None
     slot: connect_timeout.SlotIdentity | None
@@ -53,7 +53,7 @@ class ConnectionWaiter:
     served: threading.Event = field(default_factory=threading.Event)
 
     def can_use(self, other: Any) -> bool:
-        """Whether a connection or spare has the waiter's alias and parameters, and is not suspect."""
+        """Whether this thread can take over a connection: same alias and parameters, and no outage since."""
         is_old = (
             other.since < suspect_cutoff()
             if isinstance(other, _SpareConnection)
@@ -63,15 +63,17 @@ class ConnectionWaiter:
 
 
 class _State:
-    """The state that all threads of the process share, guarded by ``lock``."""
+    """The process's idle connections, waiting threads and pending close request. Guarded by ``lock``."""
 
     def __init__(self, parents: object = None) -> None:
         self.lock = threading.Lock()
         self.idle: dict[Any, float] = {}  # when each connection or spare became idle, oldest first
         self.sleeping: list[ConnectionWaiter] = []
-        self.room_since = math.inf  # when the oldest waiter that asks for room began to wait
-        self.room_for: ConnectionWaiter | None = None  # that waiter, if it is in this process
-        self.room_until = -math.inf
+        # The pending request to close an idle connection, so that the full server accepts a new one: when the
+        # requester began to wait, the requester if it is in this process, and when the request expires.
+        self.close_requested_since = math.inf
+        self.close_requester: ConnectionWaiter | None = None
+        self.close_request_expires_at = -math.inf
         # Keeps the parent's state alive after a fork. Freeing a connection could end the parent's session.
         self.parents = parents
 
@@ -94,9 +96,9 @@ def record_connect_params(connection: Any, params: dict[str, Any] | None) -> Non
     _opened[connection] = _ConnectInfo(params, connect_timeout.slot.get())
 
 
-def lend(open_ones: list[Any]) -> None:
-    """Offer this thread's connections to waiting threads. Don't use them until ``take_back_lent``."""
-    if not (lent := [each for each in open_ones if each in _opened]):
+def lend(connections: list[Any]) -> None:
+    """Offer this thread's connections to waiting threads. Call ``reclaim_lent_connections`` before reuse."""
+    if not (lent := [each for each in connections if each in _opened]):
         return
     _lent.connections = lent
     with _state.lock:
@@ -128,7 +130,10 @@ def give_up_during_shortage(connection: Any) -> None:
 
 
 def close_idle(*, spares: bool = False) -> None:
-    """Close the connections that have been idle for a few seconds. With ``spares``, also close all spares."""
+    """Close the connections that have been idle for a few seconds.
+
+    With ``spares``, also close all connections that no longer belong to any slot, however briefly idle.
+    """
     with _state.lock:
         for each, since in list(_state.idle.items()):
             if clock.monotonic() - since >= IDLE_TIMEOUT_SECONDS or (
@@ -138,7 +143,7 @@ def close_idle(*, spares: bool = False) -> None:
 
 
 def take_room_request() -> bool:
-    """Accept a pending request for room, if there is one. On True, the caller must close a connection."""
+    """Return whether a refused thread wants an idle connection closed. On True, the caller must close one."""
     with _state.lock:
         return _take_room_request(before=math.inf)
 
@@ -153,7 +158,10 @@ def reset_after_fork() -> None:
 
 
 def take_idle(waiter: ConnectionWaiter) -> Any:
-    """Return a spare, or during a shortage an idle slot's connection, or else None."""
+    """Take an idle raw connection that the waiting thread can use, or return None.
+
+    A connection that still belongs to another slot is taken only during a connection shortage.
+    """
     with _state.lock:
         free = (
             each
@@ -181,15 +189,16 @@ def wait_for_hand_over(waiter: ConnectionWaiter) -> Any:
 
 
 def oldest_wait_started_at(waiter: ConnectionWaiter) -> float:
-    """Return when the longest wait in this process began."""
+    """Return when the thread that has waited longest for a connection in this process began to wait."""
     with _state.lock:
         return min(each.since for each in (waiter, *_state.sleeping))
 
 
 def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
-    """Close an idle connection, or else request that the next lent one be closed.
+    """Close an idle connection, so that the full server accepts a new one from a waiting thread.
 
-    A connection that the waiter could take over is never closed.
+    If none is idle, request that the next one to become idle be closed. Do nothing if ``waiter`` can take
+    over an idle connection instead. ``since`` is when the wait began: the oldest request has priority.
     """
     with _state.lock:
         if waiter is not None and any(map(waiter.can_use, _state.idle)):
@@ -198,9 +207,9 @@ def ask_for_room(since: float, waiter: ConnectionWaiter | None) -> None:
             _make_room(next(iter(_state.idle)))
             return
         now = clock.monotonic()
-        if since <= _state.room_since or now >= _state.room_until:
-            _state.room_since, _state.room_for = since, waiter
-        _state.room_until = now + connection_shortage.CONNECT_PAUSE_SECONDS
+        if since <= _state.close_requested_since or now >= _state.close_request_expires_at:
+            _state.close_requested_since, _state.close_requester = since, waiter
+        _state.close_request_expires_at = now + connection_shortage.CONNECT_PAUSE_SECONDS
         leaked_connections.close_unused()
 
 
@@ -219,18 +228,19 @@ def slot_holds_another(connection: Any) -> bool:
 
 
 def _hand_over_or_keep_spare(connection: Any) -> None:
-    """During a shortage, hand a connection over to the longest waiter, or close it to make room for it.
+    """During a shortage, use an idle connection for the thread that has waited longest.
 
-    If nobody waits, keep the connection as a spare.
+    If that thread can use the connection, give it to the thread. Otherwise close it, so that the thread can
+    open a new one. If no thread waits, keep the connection open for the next slot that connects.
     """
-    fitting = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
-    first = min(fitting, key=lambda each: each.since, default=None)
-    is_of_use = _state.room_for is not None and _state.room_for.can_use(connection)
-    if not is_of_use and _take_room_request(before=math.inf if first is None else first.since):
+    candidates = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
+    first = min(candidates, key=lambda each: each.since, default=None)
+    requester_can_use = _state.close_requester is not None and _state.close_requester.can_use(connection)
+    if not requester_can_use and _take_room_request(before=math.inf if first is None else first.since):
         _make_room(connection)
     elif first is not None:
-        # Other waiters will ask for room again.
-        first.raw, _state.room_since = _detach_raw(connection), math.inf
+        # Clear the pending close request too. Any thread that still needs it repeats it at its next refusal.
+        first.raw, _state.close_requested_since = _detach_raw(connection), math.inf
         first.served.set()
     else:
         _state.idle[_SpareConnection(connection) if _opened[connection].params else connection] = (
@@ -239,9 +249,9 @@ def _hand_over_or_keep_spare(connection: Any) -> None:
 
 
 def _take_room_request(*, before: float) -> bool:
-    if _state.room_since >= before or clock.monotonic() >= _state.room_until:
+    if _state.close_requested_since >= before or clock.monotonic() >= _state.close_request_expires_at:
         return False
-    _state.room_since = math.inf
+    _state.close_requested_since = math.inf
     return True
 
 

@@ -1,8 +1,8 @@
 """The subprocesses of ``--with``, such as a web server, which run beside the workers and stop with them.
 
-They share this process's terminal and process group, so that a debugger can read the keyboard. So they have
-no group of their own to signal, and a script without ``exec`` doesn't forward signals. Therefore, whenever a
-process exits, any children that it leaves behind are stopped next.
+They share this process's terminal and process group, so that a debugger can read the keyboard. As a result, a
+program can't be stopped together with its children by signalling a group, and a shell script without ``exec``
+doesn't forward signals either. So whenever such a process exits, this module stops its remaining children.
 """
 
 import math
@@ -19,19 +19,20 @@ from django_backwave.worker.processes.child import format_exit_code
 
 logger = get_logger("worker")
 
-#: The minimum time between SIGTERM and the kill. gunicorn gives its requests 30 seconds.
+#: A ``--with`` program is killed at the earliest this long after SIGTERM. That leaves room for gunicorn,
+#: which gives its requests 30 seconds to finish.
 KILL_AFTER_SECONDS = 35.0
 
 
 class Companion(NamedTuple):
-    """A program's name as it was typed, and its command line."""
+    """A program given with ``--with``: its name as it was typed, and its command line."""
 
     name: str
     command: list[str]
 
 
 class Companions:
-    """Starts and stops the companions. None is restarted: if one exits, the whole command exits."""
+    """Starts and stops the programs of ``--with``. If one exits, the whole management command exits."""
 
     def __init__(self, companions: Sequence[Companion] = ()) -> None:
         self.code = 0  # the exit code that the whole command should return
@@ -58,7 +59,8 @@ class Companions:
     def poll(self) -> bool:
         """Stop orphaned descendants, kill overdue processes, and return whether a companion has exited.
 
-        Ctrl-C stops the companions too, so call this before checking whether a signal has arrived.
+        Call this before checking for a stop signal. Ctrl-C reaches the programs too, and in the other order
+        their exit could be seen before the signal, and be taken for a failure.
         """
         if self._living and clock.monotonic() >= self._kill_at:
             self._kill_at, self.code = math.inf, self.code or 1
@@ -75,7 +77,11 @@ class Companions:
         return any(process.returncode is not None for process in self._processes)
 
     def stop(self, *, asked: bool, at_least: float = 0.0) -> None:
-        """Send SIGTERM. Unless the stop was ``asked`` for, a companion that has exited is a failure."""
+        """Send SIGTERM to all programs, and schedule their kill for ``at_least`` seconds from now or later.
+
+        ``asked`` is true if a user has requested the stop. If not, a program that has already exited is
+        logged as a failure, and sets the exit code.
+        """
         self._kill_at = clock.monotonic() + max(at_least, KILL_AFTER_SECONDS)
         for process, name in self._processes.items():
             if (code := process.returncode) is not None and not asked:

@@ -9,7 +9,7 @@ from django_backwave import shards
 from django_backwave.worker import clock
 from django_backwave.worker.processes.dead_workers import FIRST_RECHECK_SECONDS, DeadWorkers
 
-#: How often ``wait`` checks whether a slow hand-back has finished.
+#: How often ``wait`` checks whether the thread has finished ending the leases, if the database is slow.
 CHECK_INTERVAL_SECONDS = 0.05
 
 
@@ -31,13 +31,16 @@ class DeadWorkersThread:
         self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered))
 
     def holds_no_lease(self, name: str) -> bool:
-        """Return the result of the previous check for this worker, or False, and queue a new check."""
+        """Return whether the last check found that this worker holds no lease, and queue another check.
+
+        This never blocks. It returns False until the background thread has made a check.
+        """
         if self._calls.empty():
             self._calls.put(partial(self._check_leases, name))
         return self._holds_no_lease.pop(name, False)
 
     def probe_database(self) -> None:
-        """Queue a test of whether the database responds. The result decides how long ``wait`` waits."""
+        """Queue a test of whether the database responds. If it does, ``wait`` may use its later deadline."""
         self._calls.put(self._dead_workers.probe_database)
 
     def finish(self) -> None:

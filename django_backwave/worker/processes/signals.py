@@ -11,8 +11,8 @@ from typing import Any
 from django_backwave import system
 from django_backwave.worker import clock
 
-#: Signals within this many seconds count as one. systemd signals all processes by default, so a worker gets
-#: two if a wrapper such as ``uv run`` forwards its own.
+#: Stop signals within this many seconds count as one, and don't force an exit. systemd signals all processes
+#: of a service, so a worker gets the signal twice if a wrapper such as ``uv run`` also forwards it.
 SAME_SIGNAL_SECONDS = 1.0
 
 #: The previous handler of each signal that is caught.
@@ -21,9 +21,10 @@ _forking = threading.local()
 
 
 class StopSignals:
-    """A signal handler: records the first signal, and at a second one calls ``before_exit`` and exits.
+    """A handler for stop signals. It records the first. At the second, it calls ``before_exit`` and exits.
 
-    A second SIGTERM may come from a script, so it is ignored while ``would_lose_job()`` is true.
+    A second SIGTERM may come from a script and not from an impatient user. So it is ignored while
+    ``would_lose_job()`` says that an immediate exit would cost a job its last attempt.
     """
 
     def __init__(
@@ -72,10 +73,10 @@ def stop_signals() -> list[signal.Signals]:
 
 
 def ignore_user_signals() -> list[signal.Signals]:
-    """Neutralise the user signals that the project doesn't handle, and return them. Main thread only.
+    """Make SIGUSR1 and SIGUSR2 harmless unless the project handles them, and return the changed signals.
 
-    They get a handler that does nothing, because subprocesses would inherit SIG_IGN, which hangs
-    ``xvfb-run``.
+    They get a handler that does nothing. SIG_IGN is not used, because subprocesses would inherit it, which
+    makes ``xvfb-run`` hang. Outside the main thread, this function does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         return []

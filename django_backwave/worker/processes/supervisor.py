@@ -44,38 +44,38 @@ RESTART_BACKOFF = Backoff(base=1.0, cap=30.0, jitter=0.5)
 #: If a child has lived this long, its death resets the restart backoff.
 STABLE_AFTER_SECONDS = 60.0
 
-#: After this long without a beat, a child counts as hung.
+#: A child that has sent no ``beat`` message for this long counts as hung, and fails the liveness probe.
 HUNG_AFTER_SECONDS = 5.0
 
-#: A child is killed after one lease plus this long without a beat. Code that holds the GIL stops all of the
-#: child's threads. By then its leases have expired, unless a job has a longer lease.
+#: A child is killed if it sends no ``beat`` message for one lease plus this long, as when a handler holds the
+#: GIL and so stops all threads. By then the child's leases have expired, unless a job has a longer lease.
 FROZEN_GRACE_SECONDS = 60.0
 
 #: The time that a child gets after its own shutdown deadline to send its last message and exit.
 KILL_GRACE_SECONDS = 10.0
 
-#: How long an exiting supervisor waits for the database, to hand back its children's jobs.
+#: How long an exiting supervisor waits for the database, to return its children's jobs to the queue.
 MAX_HAND_BACK_SECONDS = 10.0
 
-#: An unresponsive database must not prolong a stop. The hand-back then gets only the time left until the stop
-#: deadline, but at least this long.
+#: If the database doesn't respond, the supervisor tries to release its children's jobs only until the stop
+#: deadline, so that the stop isn't prolonged. It tries for at least this long, even past the deadline.
 MIN_HAND_BACK_SECONDS = 0.2
 
 
 @dataclass(slots=True)
 class _WorkerSeat:
-    """A position for one child process, which outlasts the child's restarts."""
+    """One of the supervisor's ``--processes``: its current child, if any, and when to start the next one."""
 
     shard: str | None = None
     child: ChildProcess | None = None
     deaths: int = 0  # consecutive deaths, each soon after the child's start
     start_at: float = 0.0
-    closed: bool = False  # no further child is started in this seat
-    drained: bool = False
+    closed: bool = False  # the child is not restarted after its exit
+    drained: bool = False  # the last child has finished its ``--drain``
 
     @property
     def label(self) -> str:
-        """The suffix that names the seat's shard in a log line."""
+        """The `` shard=NAME`` suffix for log lines about this child, or an empty string without shards."""
         return f" shard={self.shard}" if self.shard else ""
 
 
@@ -184,7 +184,10 @@ class Supervisor:
                 )
 
     def _probe_databases(self) -> None:
-        """Test the databases during the handlers' grace period, to see if the final hand-back can succeed."""
+        """Test whether the databases respond, while the stopping children still wait for their handlers.
+
+        The result decides how long the supervisor later waits to release the jobs that its children leave.
+        """
         self._probe_at = math.inf
         for shard in {seat.shard for seat in self._seats if seat.child is not None}:
             self._dead_workers[shard].probe_database()
@@ -243,7 +246,8 @@ class Supervisor:
             return
         child.close()
         seat.child = None
-        # The child's last message decides, not its exit code. Later failures, as in atexit, affect no job.
+        # An exit is clean if the child has said so in its last message. The exit code is ignored, because a
+        # failure after that message, as in an ``atexit`` function, affects no job.
         is_clean = child.end is not None
         self._worked |= child.has_worked or (child.name is not None and not is_clean)
         if child.name is not None:
@@ -277,7 +281,7 @@ class Supervisor:
         logger.error("action=child_frozen worker=%s: it made no progress, and was killed", child.name)
 
     def _handle_child_death(
-        self, seat: _WorkerSeat, how: str, now: float, *, child: ChildProcess | None = None, code: int = 1
+        self, seat: _WorkerSeat, cause: str, now: float, *, child: ChildProcess | None = None, code: int = 1
     ) -> None:
         """Record a child's unexpected exit, and decide whether and when to restart it."""
         seat.deaths += 1
@@ -285,11 +289,12 @@ class Supervisor:
         is_broken = not self._any_child_started and not (
             self._has_several_shards and child is not None and child.lacks_database
         )
-        how += seat.label
+        cause += seat.label
         if is_broken or (self._drain and not begun):
-            # If one child can't start, none can, and a drain can't wait for a fix.
+            # Don't restart the child. If no child has ever started, a retry would fail in the same way, and
+            # ``--drain`` must exit instead of waiting for a fix.
             until = "" if self._parent is None else " until the code changes"
-            logger.critical("action=child_not_started %s: it is not tried again%s", how, until)
+            logger.critical("action=child_not_started %s: it is not tried again%s", cause, until)
             self._code = max(1, code)
             seat.closed, seat.drained = True, False
             if is_broken:
@@ -301,14 +306,14 @@ class Supervisor:
             logger.error(
                 "action=child_died worker=%s %s deaths=%s restart_in=%.1f",
                 child.name,
-                how,
+                cause,
                 seat.deaths,
                 delay,
             )
         else:
             logger.error(
                 "action=child_not_started %s deaths=%s restart_in=%.1f: it ended before it could work",
-                how,
+                cause,
                 seat.deaths,
                 delay,
             )
@@ -327,7 +332,8 @@ class Supervisor:
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
     def _kill_remaining_children(self) -> None:
-        # Clear the deadline. Nobody has killed the supervisor by now, so the hand-back gets its full time.
+        # Clear the stop deadline. It exists to exit before a service manager kills the supervisor, but it has
+        # passed without that happening. So releasing the children's jobs may take its full time.
         self._kill_at = self._stop_deadline = math.inf
         for child in self._children():
             child.kill()
@@ -339,7 +345,8 @@ class Supervisor:
         """Touch the file if, on at least one shard, all expected children run and make progress."""
         if self._heartbeat_file is None or now - self._touched_at < TOUCH_INTERVAL_SECONDS:
             return
-        # One shard is enough, or a probe would restart all workers because a single shard is unresponsive.
+        # One healthy shard is enough. Otherwise the liveness probe would restart the workers of all shards
+        # because a single shard is unresponsive.
         if self._dead_workers.keys() - {
             seat.shard for seat in self._seats if not self._is_healthy(seat, now)
         }:

@@ -55,7 +55,8 @@ def end_process(code: int, *, close_files: bool = False, within: float = math.in
             sys.stdout.flush()
             sys.stderr.flush()
             if close_files:
-                # The timer's thread can't run in the last phase of the exit, where a ``__del__`` may hang.
+                # A ``__del__`` may hang in the last phase of the exit, where the ``deadline`` thread can no
+                # longer run. faulthandler's timer is written in C, and still ends the process then.
                 faulthandler.dump_traceback_later(2 * EXIT_GRACE_SECONDS, exit=True, file=2)
         except BaseException:
             os._exit(code)

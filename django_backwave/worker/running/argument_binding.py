@@ -20,16 +20,16 @@ def load_arguments(task: BackWaveTask, payload: str) -> Call | Arguments | str:
         call = parse_payload(payload)
     except (ValueError, RecursionError) as error:
         return f"the payload is not of the form this version reads: {error}"
-    misfit = registry.binding_error(task, call.args, call.kwargs)
-    if misfit is not None and (other := rename_id_arguments(task, call)) != call:
-        call, misfit = other, registry.binding_error(task, other.args, other.kwargs) and misfit
-    if misfit is None:
+    mismatch = registry.binding_error(task, call.args, call.kwargs)
+    if mismatch is not None and (other := rename_id_arguments(task, call)) != call:
+        call, mismatch = other, registry.binding_error(task, other.args, other.kwargs) and mismatch
+    if mismatch is None:
         try:
             call = coerce_call(task, call)
             return _decode_typed_arguments(task, call) if call.typed else call
         except (InvalidArguments, RecursionError) as error:
-            misfit = str(error)
-    return f"the arguments do not fit {task.module_path}: {misfit}"
+            mismatch = str(error)
+    return f"the arguments do not fit {task.module_path}: {mismatch}"
 
 
 def _decode_typed_arguments(task: BackWaveTask, call: Call) -> Call | Arguments:
@@ -38,25 +38,29 @@ def _decode_typed_arguments(task: BackWaveTask, call: Call) -> Call | Arguments:
 
 
 def bind_handler(
-    task: BackWaveTask, first: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
+    task: BackWaveTask, leading_args: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
 ) -> Callable[[], Any]:
-    """Return the handler bound to the arguments in ``first``, followed by the job's arguments.
+    """Return a function that calls the handler with ``leading_args``, followed by the job's arguments.
 
     Model instances are loaded only when the result is called. That happens inside the hooks, which may choose
     a tenant, and inside an atomic job's transaction.
     """
     if isinstance(arguments, Call):
-        return BoundHandler(task.func, *first, *arguments.args, **arguments.kwargs)
-    return BoundHandler(_aread_rows_and_call if on_loop else _read_rows_and_call, task.func, first, arguments)
+        return BoundHandler(task.func, *leading_args, *arguments.args, **arguments.kwargs)
+    return BoundHandler(
+        _aread_rows_and_call if on_loop else _read_rows_and_call, task.func, leading_args, arguments
+    )
 
 
-def _read_rows_and_call(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
+def _read_rows_and_call(
+    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: Arguments
+) -> Any:
     call = arguments.read()
-    return handler(*first, *call.args, **call.kwargs)
+    return handler(*leading_args, *call.args, **call.kwargs)
 
 
 async def _aread_rows_and_call(
-    handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments
+    handler: Callable[..., Any], leading_args: tuple[Any, ...], arguments: Arguments
 ) -> Any:
     call = await sync_to_async(arguments.read)()
-    return await handler(*first, *call.args, **call.kwargs)
+    return await handler(*leading_args, *call.args, **call.kwargs)

@@ -19,8 +19,9 @@ from django_backwave.worker.running.execution import Execution
 class ThreadCleanup:
     """Cleans up one thread. Use ``run_attempt`` for an attempt, and ``with`` for other code that may query.
 
-    ``restore`` undoes a handler's changes to its process. It is called before the connections are checked.
-    If ``lend`` is false, the thread keeps its connections until it calls ``connection_reset.lend``.
+    ``restore`` is called after each attempt, to undo the handler's changes to the process. Afterwards, other
+    threads may take this thread's idle connections. If ``lend`` is false, they may do so only once the caller
+    has called ``connection_reset.lend``.
     """
 
     def __init__(self, restore: Callable[[], None] | None = None, *, lend: bool = True) -> None:
@@ -35,7 +36,7 @@ class ThreadCleanup:
         self.connection_reset.after_job(lend=self._lends)
 
     def call[T](self, name: str, function: Callable[[], T]) -> T:
-        """Call a function for the job called ``name``. Then clean up, including any stray event loop."""
+        """Call a function for the job called ``name``, then reset connections and clear any leftover loop."""
         with self:
             try:
                 return function()
@@ -45,7 +46,8 @@ class ThreadCleanup:
     def run_attempt(self, execution: Execution, context: Context, *, lend: bool = True) -> Report:
         """Run an attempt in the given context, or release it if the slot gets no connection. Then clean up.
 
-        If ``lend`` is false, the thread may keep querying, and must then call ``connection_reset.lend``.
+        If ``lend`` is false, the thread keeps its connections and may go on querying. It must then call
+        ``connection_reset.lend`` later, to offer them to other threads.
         """
         needed = execution.using if execution.handler.needs_connection else None
         may_begin = self.connection_reset.before_job(needed, execution.job)
@@ -57,11 +59,11 @@ class ThreadCleanup:
 
     def after_attempt(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
         """Clean up after an attempt. After a failure, check its connection, which may have been the cause."""
-        # Hooks and on_commit functions run after the handler.
+        # Check for a leftover event loop again, because hooks and on_commit functions run after the handler.
         stray_loops.clear_running_loop(execution.job.name)
         forked_children.exit_if_forked(self._process)
         if self._restore is not None:
             self._restore()
-        # Released counts too, because an atomic job that gets no connection is released instead of failed.
+        # Include releases, because an atomic job that can't connect is released instead of failed.
         went_wrong = isinstance(report.outcome, Failed | Released)
         self.connection_reset.after_job(failed_on=execution.using if went_wrong else None, lend=lend)

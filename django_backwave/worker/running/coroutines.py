@@ -62,7 +62,7 @@ _spawned_work: contextvars.ContextVar[_SpawnedWork | None] = contextvars.Context
 
 @contextmanager
 def _outside_any_handler() -> Iterator[None]:
-    """Don't attribute the tasks created within the block to any handler."""
+    """Don't track asyncio tasks created in the block, so that they aren't cancelled when a handler ends."""
     token = _spawned_work.set(None)
     try:
         yield
@@ -92,12 +92,12 @@ class _TrackingExecutor(ThreadPoolExecutor):
     """
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        started = _spawned_work.get()
-        name = "unknown" if started is None else started.name
+        spawned = _spawned_work.get()
+        name = "unknown" if spawned is None else spawned.name
         future = super().submit(_call_with_cleanup, name, partial(function, *args, **kwargs))
-        if started is not None:
-            started.calls.add(future)
-            future.add_done_callback(started.calls.discard)
+        if spawned is not None:
+            spawned.calls.add(future)
+            future.add_done_callback(spawned.calls.discard)
         return future
 
     def close(self) -> None:
@@ -177,7 +177,7 @@ class AsyncSlots:
         inbox.put_nowait(execution)
 
     def _on_slot_crashed(self, slot: asyncio.Task[None]) -> None:
-        """Stop the loop's thread, and with it the worker, because the slot's attempt would go unreported."""
+        """Stop the event loop, which makes the worker exit. The crashed slot could never report its job."""
         self._broken = (None if slot.cancelled() else slot.exception()) or RuntimeError("a slot ended")
         self._loop.stop()
 
@@ -197,7 +197,10 @@ class AsyncSlots:
         inbox: asyncio.Queue[Execution | None],
         following: Execution | None,
     ) -> Execution | None:
-        """Run attempts until the loop stops or the slot needs a new thread. Return any pending attempt."""
+        """Run attempts until the loop stops or the slot needs a new thread.
+
+        Return the attempt that was already assigned to this slot but has not started, if there is one.
+        """
         cleanup, base = ThreadCleanup(), contextvars.copy_context()
         has_thread = needs_new_thread = False
         while not (self._stopping or needs_new_thread):
@@ -214,7 +217,8 @@ class AsyncSlots:
                 report = await self._run_attempt(execution, startup_context.current.copy_for_job(base))
             has_thread = has_thread or _has_thread(thread_context)
             if has_thread:
-                # This queues behind the handler's calls in that thread, so it also waits for them.
+                # The cleanup runs in the slot's thread, so it starts only after any ``sync_to_async`` calls
+                # that the handler has left running there.
                 after = partial(_clean_up_slot_thread, cleanup, execution, report)
                 needs_new_thread = bool(await self._await_shielded(_call_in_slot_thread(after)))
             following = self._on_attempt_ended(report)
@@ -227,8 +231,8 @@ class AsyncSlots:
         return following
 
     async def _run_attempt(self, execution: Execution, context: contextvars.Context) -> Report:
-        started = _SpawnedWork(execution.job.name)
-        context.run(_spawned_work.set, started)
+        spawned = _SpawnedWork(execution.job.name)
+        context.run(_spawned_work.set, spawned)
         # The task starts eagerly, so a handler that never suspends costs no iteration of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
         if task.done():  # the handler never suspended
@@ -239,21 +243,23 @@ class AsyncSlots:
                 task.cancel()
             report = await self._await_shielded(task)
             execution.interrupt = None
-        if started.tasks and (text := unfinished_tasks_warning(execution, started.tasks)):
+        if spawned.tasks and (text := unfinished_tasks_warning(execution, spawned.tasks)):
             mistakes.log("unfinished_tasks", execution.job.name, text)
         cancelled: set[asyncio.Task[Any]] = set()
-        while started:
-            for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its cleanup
+        while spawned:
+            for one in spawned.tasks - cancelled:  # only once: a second cancel would interrupt its cleanup
                 one.cancel()
-            cancelled |= started.tasks
-            await self._await_shielded(started.wait())
-        # A task may count as cancelled although it has returned: a TaskGroup that fails cancels its parent.
+            cancelled |= spawned.tasks
+            await self._await_shielded(spawned.wait())
+        # ``report`` is None if the task counts as cancelled. The attempt may have a report nevertheless,
+        # because a failing TaskGroup cancels its parent task even if that goes on to return.
         return report or execution.report or execution.report_never_started()
 
     async def _await_shielded[T](self, work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T | None:
         """Wait for work even if this slot is cancelled. Return None if the work itself was cancelled.
 
-        A handler may cancel every task of the loop. That must not end the slots' own tasks.
+        A handler may cancel every task of the loop, including the task that runs this slot. The slot has to
+        survive that, to report the attempt and run further ones.
         """
         if isinstance(work, asyncio.Task):
             task = work
@@ -307,8 +313,8 @@ def _task_factory(
     """Create a task as asyncio does, and record it if a handler has started it."""
     context = options.get("context")
     task = asyncio.Task(coroutine, loop=loop, **options)
-    started = context.get(_spawned_work) if context is not None else _spawned_work.get()
-    if started is not None:
-        started.tasks.add(task)
-        task.add_done_callback(started.tasks.discard)
+    spawned = context.get(_spawned_work) if context is not None else _spawned_work.get()
+    if spawned is not None:
+        spawned.tasks.add(task)
+        task.add_done_callback(spawned.tasks.discard)
     return task

@@ -19,10 +19,10 @@ from django_backwave.exceptions import Stopped
 from django_backwave.store.database.errors import safe_message
 from django_backwave.worker import clock
 
-#: A longer message is cut at its end.
+#: An exception's message is truncated to this many characters. The beginning is kept.
 MAX_MESSAGE_LENGTH = 4_000
 
-#: A longer traceback is cut at its beginning.
+#: A traceback is truncated to this many characters. The end, which has the exception, is kept.
 MAX_TRACEBACK_LENGTH = 30_000
 
 #: The packages whose frames come before the handler's in a traceback.
@@ -33,7 +33,8 @@ _STOP_SIGNALS = (*system.STOP_SIGNALS, *system.OTHER_STOP_SIGNALS)
 #: The exit codes of a subprocess ended by a stop signal: as reported by Python, by a shell, and by ffmpeg.
 _STOP_SIGNAL_EXIT_CODES = (*(-each for each in _STOP_SIGNALS), *(128 + each for each in _STOP_SIGNALS), 255)
 
-#: A handler may see its subprocess die up to this long before it is notified of the worker's stop.
+#: A stop signal may kill a handler's subprocess before the worker tells the handler about the shutdown. After
+#: such a subprocess error, wait this long to see whether a shutdown follows.
 STOP_NOTICE_SECONDS = 1.0
 
 
@@ -56,7 +57,7 @@ def is_caused_by_stop_signal(error: BaseException, switch: StopSwitch) -> bool:
     if not _reports_signalled_subprocess(error):
         return False
     end = clock.monotonic() + STOP_NOTICE_SECONDS
-    # In a runner, reading ``switch.reason`` also refreshes ``switch.leaving``.
+    # In a runner, reading ``switch.reason`` also refreshes ``switch.shutting_down``.
     while switch.reason is None and not switch.shutting_down and clock.monotonic() < end:
         time.sleep(0.02)
     return switch.shutting_down

@@ -27,8 +27,9 @@ from django_backwave.worker.database.sessions import MAX_STATEMENT_SECONDS, seco
 class MarkWriter(NamedTuple):
     """Writes marks on the handler's connection, or else on a temporary one. Each write is safe to repeat.
 
-    The handler's connection may have died during a slow effect, have a stricter isolation level, or be
-    reading an old SQLite snapshot. ``own_using`` is the worker's alias for the same database.
+    A temporary connection is needed if the handler's has died during a slow effect, has a stricter isolation
+    level, or is reading an old SQLite snapshot. ``using`` is the handler's alias, and ``own_using`` is the
+    worker's alias for the same database.
     """
 
     using: str
@@ -37,7 +38,10 @@ class MarkWriter(NamedTuple):
 
     @session_changes.untracked()
     def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
-        """Call a store function. ``may_connect``: whether this thread's connection may be opened for it."""
+        """Call ``write(using=alias)`` on the handler's connection, or on a temporary one if that fails.
+
+        If ``may_connect`` is false, the handler's connection is used only if it is already open.
+        """
         connection = connections[self.using]
         if (may_connect or connection.connection is not None) and is_in_autocommit(self.using):
             try:
@@ -65,8 +69,9 @@ class OnceBlock:
     ) -> None:
         """Create the block for the mark called ``name``.
 
-        The fence needs ``job`` and ``worker``. ``refuse`` raises NotOnce if the mark could not be committed.
-        ``recording`` wraps each write. ``thread`` is the id of the handler's thread.
+        ``job`` and ``worker`` identify the lease, without which the fence refuses each write. ``refuse``
+        raises NotOnce if the mark could not be committed immediately. ``recording`` returns a context manager
+        that handles database errors around each write. ``thread`` is the id of the handler's thread.
         """
         self._name = check_mark_name(name)
         self._job = job
@@ -111,9 +116,10 @@ class OnceBlock:
         return await sync_to_async(self._enter_for_coroutine)()
 
     def _enter_for_coroutine(self) -> Once:
-        """Enter the block. During a shortage, give up a connection that was opened only for the mark.
+        """Enter the block for ``async with``, and don't hold on to a scarce connection afterwards.
 
-        The block may query from another thread, which must not have to wait for that connection.
+        If the connection was opened only to write the mark and the server is full, it is given up. The block
+        may query from another thread, which would otherwise wait for that very connection.
         """
         connection = connections[self._writer.using]
         is_only_for_mark = connection.connection is None

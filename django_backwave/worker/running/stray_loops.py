@@ -59,14 +59,17 @@ def _clear_and_warn(name: str) -> None:
 
 
 def thread_needs_replacing() -> bool:
-    """Whether this thread had a stray loop. The library that owned the loop still has state in the thread."""
+    """Whether a handler has left an event loop running in this thread.
+
+    If so, the thread must not be reused, because the library that owned the loop still has state in it.
+    """
     return _thread.needs_replacing
 
 
 def run_with_thread_replacement(work: Callable[[], None]) -> None:
     """Call ``work``. Whenever it returns and its thread needs replacing, call it again in a new thread.
 
-    The original thread waits meanwhile, so that the worker can keep monitoring only that one.
+    The original thread stays alive and waits meanwhile, because the worker exits if that thread ends.
     """
     needs_new_thread = threading.Event()
 

@@ -19,8 +19,11 @@ def counts_as_return(error: BaseException, switch: StopSwitch) -> bool:
 def _comes_from_signal_handler(error: BaseException) -> bool:
     """Whether the exit was raised in a signal handler.
 
-    Many scripts handle SIGTERM with ``sys.exit(0)``, and the signal may reach a runner before its worker.
-    Python passes the interrupted frame to a signal handler, so look for a call with that argument.
+    Many scripts handle SIGTERM with ``sys.exit(0)``, which must not count as a success. The stop request
+    doesn't always reveal this, because the signal may reach a runner before it reaches the worker.
+
+    Python passes the interrupted frame to a signal handler. So this searches the traceback for a function
+    that has its caller's frame as an argument.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return any(argument is caller for caller, called in pairwise(frames) for argument in _arguments(called))

@@ -25,7 +25,8 @@ _WRITE_STATEMENT = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 
-#: On SQLite, these would block on the handler's own lock, before the guard could see the write that follows.
+#: On SQLite, a second connection that runs one of these would wait forever for the handler's own write lock.
+#: So the guard refuses them too, without waiting for the write that follows.
 _SQLITE_LOCK_STATEMENTS = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
 
 #: Statements that end a transaction. The second pattern matches the implicit commits of MariaDB and MySQL.
@@ -46,17 +47,21 @@ def is_write(sql: Any) -> bool:
 
 
 def _is_celery_result(sql: Any) -> bool:
-    """Whether a statement is for Celery's result tables. Celery stores a result before the task commits."""
+    """Whether a statement uses Celery's result tables, which the guard lets tasks write at any time."""
     return "django_celery_results_" in str(sql)
 
 
 class _Transaction:
-    """An atomic handler's transaction. Copies of the handler's context may outlive it, hence ``is_open``."""
+    """The state with which the guard checks the statements of one atomic handler.
+
+    Copies of the handler's context may outlive the transaction, so ``is_open`` says whether to still check.
+    """
 
     def __init__(self, using: str, name: str) -> None:
         self.using, self.connection, self.name = using, connections[using], name
         self.is_open = True
-        # A router that doesn't ask for the current shard would send every shard's writes to the default.
+        # With shards, writes to the other shards and to "default" are refused. "default" is included because
+        # Django sends writes there if the project's router ignores the current shard.
         self.shard_aliases = (*conf.shards(), DEFAULT_DB_ALIAS) if shards.alias_if_sharded(using) else ()
         self.refused: list[NotAtomic] = []
 
@@ -79,7 +84,7 @@ class _Transaction:
             )
 
     def warn_if_outside(self, sql: str) -> None:
-        """Warn about a write to "default", the application's database, if the transaction is elsewhere."""
+        """Warn about a write to "default" if the job's transaction is on a separate database for jobs."""
         if self.using != DEFAULT_DB_ALIAS and is_write(sql) and not _is_celery_result(sql):
             mistakes.warn(
                 "outside_transaction",
@@ -110,9 +115,11 @@ _current: ContextVar[_Transaction | None] = ContextVar("backwave_transaction", d
 
 @contextmanager
 def writing_only_to(using: str, name: str) -> Iterator[None]:
-    """Refuse writes by a second connection to this alias, and writes that a router has sent elsewhere.
+    """Within the block, refuse writes that would commit outside the atomic job's transaction on ``using``.
 
-    Each statement is checked, not the router, so that a handler that names the database explicitly works.
+    These are writes by a second connection to ``using``, and writes to another shard or another alias of the
+    jobs' database. The check is on each statement and not on the router, so that a handler that picks its
+    database with ``.using()`` works with any router.
     """
     _guard_all_connections()
     home, transaction = jobs_database(), _Transaction(using, name)
@@ -125,13 +132,17 @@ def writing_only_to(using: str, name: str) -> Iterator[None]:
     finally:
         transaction.is_open = False
         _current.reset(token)
-    if transaction.refused:  # the handler has caught the refusal
+    # If the handler has caught the NotAtomic and carried on, raise it again, so that the job doesn't succeed.
+    if transaction.refused:
         raise transaction.refused[0]
 
 
 @cache
 def _guard_all_connections() -> None:
-    """Guard every connection. This first runs for an atomic handler, so web processes pay nothing."""
+    """Install the guard on all current and future connections.
+
+    This is first called when an atomic handler runs, so the queries of web processes are never slowed down.
+    """
     connection_created.connect(_install_guard)
     for connection in connections_of_all_threads():
         _install_guard(connection)
