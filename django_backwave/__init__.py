@@ -44,7 +44,8 @@ if TYPE_CHECKING:
 
 __version__ = "0.6.0.dev2"
 
-# A copy of the environment before any other code of this package runs; see worker/processes/environment.py.
+# A copy of the environment, taken before any other code of this package runs and can change it.
+# worker/processes/environment.py uses it.
 _EARLY_ENVIRONMENT = dict(os.environ)
 
 # Pickles of earlier releases name modules that have since moved. `former/` keeps those paths importable.

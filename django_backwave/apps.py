@@ -16,7 +16,7 @@ class BackWaveConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks, and keep this package's migrations from blocking workers."""
+        """Register the system checks, and connect the signal receivers for migrations, tasks and Celery."""
         from django_backwave import checks, compat, conf  # noqa: F401 - importing registers them
         from django_backwave.base import internal_signals, task_receivers
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING or django.VERSION >= (6, 0):
     )
     from django.tasks.signals import logger as tasks_logger
 
-    #: The package that provides Django's tasks framework. The paths of its built-in backends start with it.
+    #: The package that provides Django's tasks framework, and so the prefix of its backends' dotted paths.
     TASKS_PACKAGE = "django.tasks"
 else:
     try:
@@ -94,7 +94,7 @@ if TYPE_CHECKING:
 else:
     AnyTask, AnyResult, AnyContext = Task, TaskResult, TaskContext
 
-#: The receivers that write Django's own log lines, to ``tasks_logger``.
+#: Django's built-in signal receivers that log each task's enqueue, start and finish to ``tasks_logger``.
 LOG_RECEIVERS = (log_task_enqueued, log_task_finished, log_task_started)
 
 __all__ = [

@@ -14,17 +14,18 @@ from uuid import UUID
 # Both patterns below match every %-placeholder of a log template, so the n-th match is the n-th argument.
 # They differ in what ``findall`` returns, shown here for the template "job=%s attempt=%d: %s".
 
-#: Returns the placeholders with any leading "=": ["=%s", "=%d", "%s"]. Decides which arguments are quoted.
+#: Finds the placeholders with any leading "=": ["=%s", "=%d", "%s"]. The arguments for "=%s" may be quoted.
 _PLACEHOLDER_WITH_EQUALS = re.compile(r"=?%[\d.]*[a-z]")
 
-#: Returns the field name before each placeholder: ["job", "attempt", ""]. Decides which arguments become
-#: attributes of the record.
+#: Finds the field name before each placeholder: ["job", "attempt", ""]. The arguments of known fields are
+#: copied to attributes of the log record.
 _PLACEHOLDER_FIELD_NAME = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
 
-#: Matches an action that is written in the template itself, as in "action=claimed", and not as an argument.
+#: Matches a constant ``action`` field in a log template, as in "action=claimed", but not "action=%s".
 _LITERAL_ACTION = re.compile(r"action=(\w+)")
 
-#: Maps the fields of a line about a job to attributes of the record. ``name`` is taken by ``LogRecord``.
+#: The log record attribute that receives each ``field=value`` of a log line about a job. The field ``name``
+#: becomes ``job_name``, because ``LogRecord`` already has an attribute ``name``.
 _JOB_ATTRIBUTES = {
     "job": "job_id",
     "name": "job_name",
@@ -34,10 +35,10 @@ _JOB_ATTRIBUTES = {
     "seconds": "duration",
 }
 
-#: The record attribute that holds the values of ``as_extra`` until a filter unpacks them.
+#: The log record attribute in which ``build_log_extra`` passes its values to the logger's filter.
 _EXTRA_ATTRIBUTE = "_backwave_extra"
 
-#: Types that never need quotes. Skipping them saves ``str(uuid)``, which costs more than all other checks.
+#: Types whose values never need quotes. Testing the type first avoids ``str(uuid)``, which is slow.
 _NEVER_QUOTED_TYPES = frozenset({UUID, int})
 
 
@@ -56,7 +57,11 @@ def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
 
 
 def as_extra(**attributes: object) -> dict[str, object]:
-    """Build a log call's ``extra``. A plain dict raises KeyError if a record factory sets the same name."""
+    """Return the ``extra`` argument for a log call, which sets these attributes on the log record.
+
+    The attributes are nested under one key, and unpacked by the logger's filter. Passed directly, they would
+    raise KeyError if the project's log record factory sets an attribute of the same name.
+    """
     return {_EXTRA_ATTRIBUTE: attributes}
 
 
@@ -83,7 +88,7 @@ def _add_attributes(record: logging.LogRecord) -> bool:
 
 @lru_cache(maxsize=256)
 def _parse_template(template: str) -> tuple[Any, dict[int, str]]:
-    """Return a template's literal action, if any, and a map from argument positions to attribute names."""
+    """Return a log template's constant ``action=`` value, and the record attribute for each argument."""
     fields = _PLACEHOLDER_FIELD_NAME.findall(template)
     names = {"action": "action"} | (_JOB_ATTRIBUTES if "job" in fields else {})
     fixed = _LITERAL_ACTION.match(template)

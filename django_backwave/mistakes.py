@@ -1,6 +1,7 @@
 """Warns about likely mistakes in application code, at the moment when they have an effect.
 
-Earlier releases accepted such code, so it can't be refused. Each warning names the job and the remedy.
+Earlier releases accepted such code, so raising an error would break working projects. Each warning names the
+job and says how to fix the code.
 """
 
 import os
@@ -14,7 +15,8 @@ from django_backwave.logs import get_logger
 
 logger = get_logger("mistakes")
 
-#: Whether the test helpers are loaded. A test run shows Python's warnings, and hides the log.
+#: Whether the test helpers are loaded. If so, mistakes are also issued as Python warnings, because test
+#: runners usually hide log output.
 in_tests = False
 
 #: The name of the job whose handler runs in this context.
@@ -36,8 +38,8 @@ _LIBRARY_FOLDERS = tuple(
 def warn(kind: str, name: str, text: str, *, about: Hashable = None) -> None:
     """Log a mistake in the application's code, and in tests also issue ``LikelyMistake``.
 
-    A test's warning filter may turn that into an exception, so don't call this in the middle of a write.
-    The arguments are the same as for ``log``.
+    A test's warning filter may turn the warning into an exception, so don't call this function in the middle
+    of a database write. The arguments are the same as for ``log``.
     """
     log(kind, name, text, about=about)
     if in_tests:

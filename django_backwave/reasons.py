@@ -1,4 +1,7 @@
-"""The result types of ``why()``. Pickles refer to this module; the messages are in base/why_messages.py."""
+"""The result types of ``why()``, which explains why a job or schedule doesn't run.
+
+The classes must stay in this module, because pickles name it. The texts are in base/why_messages.py.
+"""
 
 from dataclasses import dataclass
 from datetime import datetime

@@ -96,7 +96,7 @@ def put(
     from django_backwave.store.database import clock
 
     with name_schedule_in_errors(name):
-        made = validate_schedule(
+        definition = validate_schedule(
             Schedule(
                 id=STORED_PREFIX + check_schedule_name(name),
                 task=_get_registered_task(task),
@@ -109,15 +109,15 @@ def put(
             )
         )
     using = placement.database_for_name(
-        "schedules.put()", shard_choice.shard_of_instances(sharded_model_arguments(made))
+        "schedules.put()", shard_choice.shard_of_instances(sharded_model_arguments(definition))
     )
     with name_schedule_in_errors(name):
-        check_shard(made, using)
+        check_shard(definition, using)
     take_sqlite_write_lock(using)
-    _warn_of_doubtful_times(made.name, made.rule)
-    changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
-    if changed and (warning := repeated_key_warning(made)):
-        _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
+    _warn_of_doubtful_times(definition.name, definition.rule)
+    changed = store.put(definition.to_row(clock.read(using)), actor=actor, using=using)
+    if changed and (warning := repeated_key_warning(definition)):
+        _logger.warning("action=schedule_key_repeats schedule=%s: %s", definition.id, warning)
     return changed
 
 
@@ -265,9 +265,9 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
                 f"This code does not declare the schedule {row.name!r}, so it can't run it."
             )
         [job] = schedule.with_override(row).build_jobs([status.at], status.at).values()
-    landed = store.run_now(row, job, actor=actor, using=using)
+    outcome = store.run_now(row, job, actor=actor, using=using)
     backend = backend_for(schedule.task, job.queue)
-    [result] = build_results(backend, schedule.task, [job], [landed], read=True, using=using)
+    [result] = build_results(backend, schedule.task, [job], [outcome], read=True, using=using)
     if result.created:
         backend.signal_enqueued([result])
     return result
@@ -289,18 +289,18 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
     from django_backwave.monitoring.reads.why import adapt_for_sqlite, collect_reasons
 
     using = using or shard_of_schedule(name) or conf.jobs_database()
-    survey = StatusReader(declared_rules(using), using=using)
+    reader = StatusReader(declared_rules(using), using=using)
     with collect_reasons(using) as found:
         try:
-            found += survey.reasons(find_schedule(name, survey), reasons_of)
+            found += reader.reasons(find_schedule(name, reader), reasons_of)
         except ScheduleNotFound:
             wording = "no-schedule/shards" if conf.shards() else "no-schedule"
             found.append(build_reason(wording, name=name, database=using))
         else:
-            found[:] = adapt_for_sqlite(found, survey.at, using=using)
-    # Remove duplicates: the schedule and the job that blocks it may share a reason, such as "no worker".
+            found[:] = adapt_for_sqlite(found, reader.at, using=using)
+    # Remove duplicates: the schedule and its unfinished last job may have the same reason, like "no worker".
     reasons = {each.text: each for each in found}
-    return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))
+    return ScheduleAnswer(name=name, database=using, at=reader.at, reasons=tuple(reasons.values()))
 
 
 def _find_for_write(name: str) -> tuple[Status, str]:
@@ -316,12 +316,15 @@ def _find_for_write(name: str) -> tuple[Status, str]:
 
 
 def _warn_of_doubtful_times(name: str, rule: ScheduleRule) -> None:
-    for doubt in rule_warnings(rule):
-        warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, doubt.text, doubt.advice)
+    for warning in rule_warnings(rule):
+        warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, warning.text, warning.advice)
 
 
 def _get_registered_task(task: AnyTask | str) -> BackWaveTask:
-    """Return the task as registered, which is what workers use: a stored schedule has only the job name."""
+    """Return the registered task for a task or job name. Raises InvalidSchedule if ``using()`` changed it.
+
+    A stored schedule records only the job name, so workers would not see options from ``using()``.
+    """
     discovery.discover_once()
     if isinstance(task, str):
         return find_schedulable_task(task)

@@ -30,7 +30,7 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
     Lookups by job id still search all shards. Raises InvalidShard for an alias that can't hold jobs.
 
     Args:
-        alias: An alias in ``BACKWAVE["SHARDS"]``, or that of the usual database.
+        alias: An alias in ``BACKWAVE["SHARDS"]``, or that of the database for jobs without a shard.
 
     Example:
         >>> with on_shard("default"):
@@ -41,7 +41,10 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
 
 
 class _NonDecoratorContext(AbstractContextManager[None]):
-    """A context manager that refuses use as a decorator, which would exit before a coroutine had started."""
+    """Wraps a context manager, and raises TypeError if it is used as a decorator.
+
+    As the decorator of an async function, the context would exit before the function's body had started.
+    """
 
     def __init__(self, block: AbstractContextManager[None]) -> None:
         self._block = block
@@ -49,15 +52,15 @@ class _NonDecoratorContext(AbstractContextManager[None]):
     def __enter__(self) -> None:
         self._block.__enter__()
 
-    def __exit__(self, *ending: Any) -> None:
-        self._block.__exit__(*ending)
+    def __exit__(self, *exc_info: Any) -> None:
+        self._block.__exit__(*exc_info)
 
     def __call__(self, function: object) -> NoReturn:
         raise TypeError("on_shard() is no decorator. Write `with on_shard(...):` inside the function.")
 
 
 def check_alias(alias: object, what: str) -> str:
-    """Return the alias if it is a shard or the usual database. Otherwise raise InvalidShard."""
+    """Return the alias if it names a database that can hold jobs. Otherwise raise InvalidShard."""
     if isinstance(alias, str) and (alias in conf.shards() or alias == conf.usual_database()):
         return alias
     raise InvalidShard(
@@ -87,6 +90,6 @@ def serving_shard(alias: str | None) -> Iterator[None]:
 
 
 def alias_if_sharded(alias: str | None) -> str | None:
-    """Return the alias for a result's ``database``: None without shards, or if the alias can't hold jobs."""
+    """Return the alias if the project has shards and this database can hold jobs; otherwise None."""
     shards = conf.shards()
     return alias if shards and alias and (alias in shards or alias == conf.usual_database()) else None

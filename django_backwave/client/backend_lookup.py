@@ -13,8 +13,8 @@ from django_backwave.compat import AnyTask, task_backends
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
 
-#: The backend alias of a job that names no backend. It resolves to the first BackWave backend in TASKS, or
-#: else to an implicit backend that allows every queue.
+#: The placeholder alias for a job that names no backend. It resolves to the first BackWave backend in TASKS.
+#: If TASKS has none, it resolves to a fallback backend that allows every queue.
 DEFAULT_BACKEND = "(backwave)"
 
 
@@ -28,15 +28,15 @@ def is_backwave_backend(backend: object) -> TypeGuard[BackWaveBackend]:
 
 
 def default_backend() -> BackWaveBackend:
-    """Return the first BackWave backend in TASKS, or else an implicit backend that allows every queue."""
+    """Return the first BackWave backend in TASKS, or else a fallback backend that allows every queue."""
     return next(_backwave_backends(), None) or _implicit_backend()
 
 
 def backend_for(task: AnyTask, queue: str | None = None) -> BackWaveBackend:
     """Return the task's backend if it is a BackWave backend, or else the default BackWave backend.
 
-    Rows don't record which backend wrote them. So if ``queue`` is given and that backend doesn't allow the
-    queue, a backend that lists the queue is preferred.
+    A job's row doesn't record the backend that enqueued it. So if the chosen backend doesn't allow the job's
+    ``queue``, this returns another BackWave backend that lists the queue, if there is one.
     """
     backend = task.get_backend()
     own = backend if is_backwave_backend(backend) else default_backend()

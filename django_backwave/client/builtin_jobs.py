@@ -1,4 +1,7 @@
-"""The package's own jobs. They need no queue in TASKS, and can be written to any database."""
+"""Defines and enqueues BackWave's built-in jobs, such as the delivery of an outbox's jobs.
+
+Their queues need not be listed in TASKS, and they can be written to any database.
+"""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -16,7 +19,10 @@ from django_backwave.store.enqueue import enqueue
 
 
 def builtin_job(name: str, queue: str, **options: Any) -> Callable[[Callable[..., Any]], BackWaveTask]:
-    """Define a built-in job, whose handler takes the context. The options are not validated or converted."""
+    """Return a decorator that defines a built-in job. The handler gets a ``JobContext`` as first argument.
+
+    Unlike with ``@job``, the options are neither validated nor converted.
+    """
 
     def define(function: Callable[..., Any]) -> BackWaveTask:
         task = BackWaveTask.unchecked(
@@ -34,23 +40,26 @@ def builtin_job(name: str, queue: str, **options: Any) -> Callable[[Callable[...
 
 
 def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
-    """Build a job with one argument, ignoring MAX_PAYLOAD. Headers come from ``fields`` or from the hooks."""
+    """Build an unsaved job whose handler gets one argument. The size limit MAX_PAYLOAD is not checked.
+
+    Unless ``fields`` has ``headers``, the project's ``ON_ENQUEUE`` hooks supply them.
+    """
     if "headers" not in fields:
         fields["headers"] = hooks.headers_for(task)
     payload = encode_json({"args": [argument], "kwargs": {}})
     return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
 
 
-def record_pending_write(jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, using: str) -> None:
-    """Record that jobs are about to be written to a database, in case its reply is lost."""
-    enqueuing.before_send(
+def record_pending_write(jobs: Sequence[NewJob], tracker: EnqueueTracker, *, using: str) -> None:
+    """Tell the tracker which jobs are about to be inserted, so it can report them if the connection drops."""
+    tracker.before_send(
         using, lambda: [wrap_plain_enqueue(job, DEFAULT_BACKEND, database=using) for job in jobs]
     )
 
 
-def insert(jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, using: str) -> datetime:
+def insert(jobs: Sequence[NewJob], tracker: EnqueueTracker, *, using: str) -> datetime:
     """Insert jobs in the caller's transaction on a database, and return the time of the enqueue."""
-    record_pending_write(jobs, enqueuing, using=using)
+    record_pending_write(jobs, tracker, using=using)
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)
     return enqueue.insert_many(jobs, using=using)

@@ -18,7 +18,10 @@ from django_backwave.exceptions import InvalidJob, InvalidStep
 
 
 def end_of_wait(length: Any, now: datetime, what: str) -> datetime:
-    """Return when a sleep or a receive ends, in UTC. Raises InvalidStep if ``length`` is invalid."""
+    """Return when a ``context.sleep()`` or ``context.receive()`` ends, in UTC. Raises InvalidStep.
+
+    ``length`` is a datetime, or a duration that counts from ``now``.
+    """
     if isinstance(length, datetime):
         try:
             return check_datetime(length, what)
@@ -46,7 +49,8 @@ def normalize_expiry(
 ) -> datetime | float | None:
     """Convert ``expires`` to UTC if it is a datetime. A number of seconds is returned unchanged.
 
-    Raises InvalidJob if the job would expire before it is due. For seconds, ``store.enqueue`` checks that.
+    Raises InvalidJob if that datetime is not later than ``run_after``. For a number of seconds, the same
+    check is made later, in ``store.enqueue``.
     """
     if not isinstance(expires, datetime):
         return expires

@@ -34,7 +34,7 @@ class Step(str):
     def __new__(
         cls, word: str, *, timeout: float | timedelta | None = None, max_attempts: int | None = None
     ) -> Self:
-        """Raise InvalidJob for a word or an option that is not allowed."""
+        """Create the step. Raises InvalidJob if its name or one of its options is invalid."""
         step = super().__new__(cls, check_step_word(word, "The word of a Step"))
         step.timeout = (
             None if timeout is None else seconds_in_range(timeout, least=MIN_SECONDS, below=MAX_SECONDS)

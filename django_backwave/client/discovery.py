@@ -22,7 +22,8 @@ from django_backwave.client.jobs import BackWaveTask, as_backwave_task
 from django_backwave.compat import Task
 from django_backwave.logs import get_logger
 
-logger = get_logger("results")  # discovery logs only when it fails while a result is being read
+# Discovery logs only when an import fails while a job's result is being read, hence the logger's name.
+logger = get_logger("results")
 
 #: The modules of an app that may define handlers.
 APP_MODULES = ("jobs", "tasks")
@@ -68,7 +69,7 @@ def discover_if_possible() -> None:
 
 
 def name_and_aliases(name: str) -> frozenset[str]:
-    """Return a job's name and aliases, given any of them, also if its module is not imported yet."""
+    """Return a job's name and all its aliases, given any one of them. Runs discovery for an unknown name."""
     if registry.resolve(name) is None:
         discover_if_possible()
     return registry.names_of(name)
@@ -85,17 +86,22 @@ def celery_queues() -> set[str]:
 
 def module_names() -> list[str]:
     """Return the modules that discovery imports."""
-    further = conf.value("MODULES")
-    if isinstance(further, str):
-        raise ImproperlyConfigured(f'BACKWAVE["MODULES"] must be a list of module names, got {further!r}.')
+    extra_modules = conf.value("MODULES")
+    if isinstance(extra_modules, str):
+        raise ImproperlyConfigured(
+            f'BACKWAVE["MODULES"] must be a list of module names, got {extra_modules!r}.'
+        )
     return list(
-        dict.fromkeys([*_app_modules(), *further, *([CELERY_DISCOVERY_MODULE] if conf.has_celery() else [])])
+        dict.fromkeys(
+            [*_app_modules(), *extra_modules, *([CELERY_DISCOVERY_MODULE] if conf.has_celery() else [])]
+        )
     )
 
 
 def _app_modules() -> Iterator[str]:
     for config in apps.get_app_configs():
-        if config.module is None or config.name == "django_backwave":  # its `jobs` module has no handlers
+        # Skip this package, whose ``jobs`` module defines no handlers.
+        if config.module is None or config.name == "django_backwave":
             continue
         for name in APP_MODULES:
             if module_has_submodule(config.module, name):
@@ -106,7 +112,8 @@ def _import_job_module(name: str) -> None:
     try:
         module = import_module(name)
         if name == CELERY_DISCOVERY_MODULE:
-            module.register()  # on every discovery, because newly imported modules may have added tasks
+            # Register the Celery tasks again each time, because newly imported modules may have added some.
+            module.register()
         _register_plain_tasks(module)
     except Exception as error:
         what = f"The module {name!r}, which may define jobs,"
@@ -143,9 +150,9 @@ def task_for_name(name: str) -> BackWaveTask:
 
 
 def _placeholder_handler(name: str) -> Callable[..., Any]:
-    def gone(*args: Any, **kwargs: Any) -> None:
+    def missing_handler(*args: Any, **kwargs: Any) -> None:
         raise LookupError(f"No function here serves the job name {name!r}.")
 
-    gone.__module__, _, gone.__qualname__ = name.rpartition(".")
-    gone.__name__ = gone.__qualname__
-    return gone
+    missing_handler.__module__, _, missing_handler.__qualname__ = name.rpartition(".")
+    missing_handler.__name__ = missing_handler.__qualname__
+    return missing_handler

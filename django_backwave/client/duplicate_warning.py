@@ -20,29 +20,32 @@ if TYPE_CHECKING:
     from django_backwave.store.enqueue.unique.result import EnqueueResult
 
 
-def warn(task: AnyTask, job: NewJob, landed: EnqueueResult, found: JobResult) -> None:
+def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobResult) -> None:
     """Warn if an enqueue returned an existing job that is a dead letter, or belongs to another tenant.
 
     Cancelled and discarded jobs cause no warning, because a person or ``discard_on`` ended them on purpose.
     """
-    if job.intent is None or landed.admission is not Admission.RETURN:
+    if job.intent is None or outcome.admission is not Admission.RETURN:
         return
-    prefix = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
-    if found.state in GIVEN_UP:
+    prefix = f"An enqueue of {job.name} made no job, because its key belongs to the job {existing_job.id}"
+    if existing_job.state in GIVEN_UP:
+        remedy = _remedy_text(task, job.intent.window, existing_job)
         text = (
-            f"{prefix}, which is {found.state.label}. {_remedy_text(task, job.intent.window, found)} If such "
+            f"{prefix}, which is {existing_job.state.label}. {remedy} If such "
             "a job should just end, list its error in discard_on."
         )
-        mistakes.warn("failed_key", job.name, text, about=found.id)
-    elif other := _other_tenant_warning(job, found):
-        mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=found.id)
+        mistakes.warn("failed_key", job.name, text, about=existing_job.id)
+    elif other := _other_tenant_warning(job, existing_job):
+        mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=existing_job.id)
 
 
-def _remedy_text(task: AnyTask, window: Window | float, found: JobResult) -> str:
+def _remedy_text(task: AnyTask, unique_for: Window | float, existing_job: JobResult) -> str:
     again = (
-        'enqueue it once with on_conflict="new_generation"' if found.cause == "pruned" else "requeue that job"
+        'enqueue it once with on_conflict="new_generation"'
+        if existing_job.cause == "pruned"
+        else "requeue that job"
     )
-    if window is Window.FOREVER and not as_backwave_task(task).steps:
+    if unique_for is Window.FOREVER and not as_backwave_task(task).steps:
         return (
             f'To do the work, {again}. With unique_for="unless_failed", such an enqueue makes a new job, '
             "which has new idempotency keys."
@@ -50,10 +53,13 @@ def _remedy_text(task: AnyTask, window: Window | float, found: JobResult) -> str
     return f"To do the work, {again}."
 
 
-def _other_tenant_warning(job: NewJob, found: JobResult) -> str:
-    """Return a warning's text if the job's headers name another django-tenants schema, else ""."""
+def _other_tenant_warning(job: NewJob, existing_job: JobResult) -> str:
+    """Return a warning if the existing job's headers name another django-tenants schema than the new job's.
+
+    Otherwise return an empty string.
+    """
     if job.headers and (schema := getattr(connection, "schema_name", None)):
-        rows = Job.objects.using(found.handle._using()).filter(pk=found.id)
+        rows = Job.objects.using(existing_job.handle._using()).filter(pk=existing_job.id)
         existing = rows.values_list("headers", flat=True).first() or {}
         if any(own == schema != existing.get(name, own) for name, own in decode_json(job.headers).items()):
             return (

@@ -45,7 +45,9 @@ def restore_pickled_state(self: Any, state: list[Any]) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JobHandle:
-    """A reference to one job by its id. A newer generation of the same key has a different handle.
+    """A serialisable reference to one job, with which any process can read or wait for the job's result.
+
+    It refers to the job by id, so a later job with the same unique key has a different handle.
 
     ``key``, ``generation`` and ``schema`` are None if the job has none. ``queue`` and ``name`` are the values
     at the time of the enqueue. Two handles of the same job are equal. Get a handle from ``result.handle``.
@@ -102,7 +104,11 @@ class JobHandle:
         return placement.find_job_database(UUID(self.id), self.database) or jobs_database()
 
     def _resolve_after_delivery(self) -> JobHandle:
-        """For a keyed enqueue through an outbox, return the handle of the job that the key resolved to."""
+        """Return the handle of the job that does the work, which is usually this handle.
+
+        For an enqueue through an outbox, the unique key is checked only at the delivery. If the key then
+        already had a job, the handle of that existing job is returned.
+        """
         if self.key is None or self.generation is not None:
             return self
         from django_backwave.store.reads.outbox import resulting_job_id
@@ -130,7 +136,7 @@ class JobHandle:
         return result
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until this job has succeeded, and return its output. Newer generations are ignored.
+        """Wait until this job has succeeded, and return its output. Later jobs with its key are ignored.
 
         ``timeout``: seconds or a timedelta; None waits forever. The wait continues across retries.
         Raises CannotWait while a transaction is open, JobFailed, JobCancelled, JobPruned, SchemaMismatch, and

@@ -26,7 +26,7 @@ batch_size = ContextVar("batch_size", default=1)
 
 
 class Hook:
-    """A callable with the dotted path under which the settings name it."""
+    """A hook function from the settings, together with its dotted path for error messages."""
 
     def __init__(self, path: str, function: Callable[..., Any]) -> None:
         self.path = path
@@ -38,7 +38,7 @@ class Hook:
 
 
 def around_hooks() -> tuple[Hook, ...]:
-    """Return the factories of context managers around each handler, outermost first.
+    """Return the ``BACKWAVE["AROUND"]`` hooks, outermost first. Each makes a context manager for a handler.
 
     Raises ImproperlyConfigured.
     """
@@ -158,7 +158,7 @@ def require_sync_manager(manager: Any, hook: Hook) -> None:
 
 @contextmanager
 def annotate_hook_errors(hook: Hook) -> Iterator[None]:
-    """Add a note to any exception in the block, which names the hook and says the handler had not started."""
+    """Add a note to any exception raised in the block, saying that it came from this ``AROUND`` hook."""
     try:
         yield
     except BaseException as error:

@@ -21,10 +21,11 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.store.enqueue.unique.result import EnqueueResult, Refused
 
-#: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
+#: The outcomes of a keyed enqueue that create a job or replace its arguments. Only they send
+#: ``task_enqueued``.
 WRITING_ADMISSIONS = (Admission.NEW, Admission.REPLACE)
 
-#: For error messages: the condition that each ``on_conflict`` requires of the existing generation.
+#: For error messages: the state that the key's existing job must be in for each ``on_conflict`` to proceed.
 _CONDITIONS = {"new_generation": "is settled", "replace": "has never started"}
 
 
@@ -32,7 +33,7 @@ def build_results(
     backend: BackWaveBackend,
     task: AnyTask,
     new: Sequence[NewJob],
-    landed: Sequence[EnqueueResult],
+    outcomes: Sequence[EnqueueResult],
     receipt: Receipt | None = None,
     *,
     read: bool = False,
@@ -42,15 +43,21 @@ def build_results(
 
     ``read``: read the rows of new jobs too, because their state may already have changed.
     """
-    read = read or bool(new[0].after or new[0].sequence)  # only the row shows whether such a job is waiting
-    # A later call of the same batch may have replaced a new job.
-    existing = {outcome.job_id for outcome in landed if read or outcome.admission is not Admission.NEW}
-    # A single enqueue has usually read its job's row already.
-    rows = lookups.build_records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
+    # A job with parents or a sequence may have to wait, and only its row shows that state.
+    read = read or bool(new[0].after or new[0].sequence)
+    # Collect the jobs whose rows must be read. That includes a new job that a later call of the same batch
+    # has replaced.
+    existing = {outcome.job_id for outcome in outcomes if read or outcome.admission is not Admission.NEW}
+    # A single enqueue has usually loaded its job's row already, so reuse that row instead of querying.
+    rows = (
+        lookups.build_records([outcomes[0].job], using=using)
+        if len(outcomes) == 1 and outcomes[0].job
+        else {}
+    )
     if existing - rows.keys():
         rows = lookups.find_records(existing, using=using)
     found = []
-    for job, outcome in zip(new, landed, strict=True):
+    for job, outcome in zip(new, outcomes, strict=True):
         created = outcome.admission is Admission.NEW
         if outcome.key is not None and job.intent is not None:
             job = job._replace(intent=job.intent._replace(key=outcome.key))
@@ -73,30 +80,30 @@ def conflict_error(
     backend: BackWaveBackend, task: AnyTask, new: Sequence[NewJob], refused: Refused, *, using: str
 ) -> KeyConflict:
     """Build the exception that explains why a key refused an enqueue."""
-    job, landed = new[refused.number], refused.landed
+    job, outcome = new[refused.number], refused.landed
     where = f"Key {short_repr(job.key)} of queue {job.queue!r}"
     asked = "" if job.intent is None else job.intent.on_conflict.value
     if refused.earlier is not None:
-        kind = KeyBusy if landed.admission is Admission.BUSY else DuplicateKey
+        kind = KeyBusy if outcome.admission is Admission.BUSY else DuplicateKey
         message = (
             f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
         )
         return kind(f"{where} {message} Nothing was enqueued.", None)
-    [result] = build_results(backend, task, [job], [landed], using=using)
-    if landed.admission is Admission.TAKEN:
+    [result] = build_results(backend, task, [job], [outcome], using=using)
+    if outcome.admission is Admission.TAKEN:
         return DuplicateKey(
-            f"{where} is already used by jobs named {landed.name!r}, so {job.name!r} can't use it. Choose "
+            f"{where} is already used by jobs named {outcome.name!r}, so {job.name!r} can't use it. Choose "
             "another key or another queue.",
             result,
         )
-    there = f"{where} has generation {landed.generation}, {result.state.label}: job {landed.job_id}"
-    if landed.admission is Admission.UNLATCHED:
+    there = f"{where} has generation {outcome.generation}, {result.state.label}: job {outcome.job_id}"
+    if outcome.admission is Admission.UNLATCHED:
         return DuplicateKey(
             f"{there}. It exists already, and does not wait for the jobs in after. Give those keys too, so "
             "that a repeat finds the same ones; cancel it if they have failed; or choose another key.",
             result,
         )
-    if landed.admission is Admission.BUSY:
+    if outcome.admission is Admission.BUSY:
         return KeyBusy(
             f"{there}. on_conflict={asked!r} needs one that {_CONDITIONS[asked]}. error.result is that job.",
             result,

@@ -25,7 +25,10 @@ def check_name(name: Any, where: str) -> str:
 
 
 def check_done(done: object) -> bool | None:
-    """Validate the ``done`` of a discard. A truthy string such as "no" must not let the children run."""
+    """Validate the ``done`` argument of ``discard()``, which must be a bool or None. Raises InvalidJob.
+
+    A true value lets the jobs that wait for the discarded job run, so a string such as "no" must not pass.
+    """
     if done is None or isinstance(done, bool):
         return done
     raise InvalidJob(f"done must be True, False or None, got {short_repr(done)}. Put any text into note.")
@@ -83,7 +86,7 @@ def check_queue(name: Any, where: str) -> str:
 
 
 def check_queue_and_warn(name: Any, where: str) -> str:
-    """Validate a queue name, and warn if it has characters that ``--queue`` would split at or trim."""
+    """Validate and return a queue name. Warn if a worker's ``--queue`` option would split or trim it."""
     queue = check_queue(name, where)
     if not is_plain_queue(queue):
         warn_once(

@@ -58,9 +58,12 @@ MAX_SNOOZE_SECONDS = 60.0
 
 
 def enqueue(
-    task: AnyTask, jobs: Sequence[NewJob], enqueuing: EnqueueTracker, *, backend: str, using: str, to: str
+    task: AnyTask, jobs: Sequence[NewJob], tracker: EnqueueTracker, *, backend: str, using: str, to: str
 ) -> results.Enqueued:
-    """Write jobs to the outbox of a database, and return the results that they will have."""
+    """Write jobs to the outbox in the database ``using``, for later delivery to the database ``to``.
+
+    Returns results that describe the jobs as if they had been enqueued directly.
+    """
     intent = jobs[0].intent
     if intent and intent.on_conflict in (OnConflict.REJECT, OnConflict.NEW_GENERATION):
         raise InvalidJob(
@@ -85,21 +88,25 @@ def enqueue(
     after = tuple(map(Parent, outstanding))
     deliveries = [_build_delivery(job, at, backend, after, shards.alias_if_sharded(to)) for job in jobs]
     if intent or after:
-        enqueuing.before_send(
+        tracker.before_send(
             using, lambda: [wrap_plain_enqueue(each, DEFAULT_BACKEND, database=using) for each in deliveries]
         )
         written_at = store.insert_deliveries(deliveries, jobs, using=using)
     else:
-        written_at = insert(deliveries, enqueuing, using=using)
-    receipt = enqueuing.receipt(jobs[0].id)
+        written_at = insert(deliveries, tracker, using=using)
+    receipt = tracker.receipt(jobs[0].id)
     return results.Enqueued(task, jobs, written_at, backend=backend, receipt=receipt, using=to)
 
 
 def _build_delivery(
     job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...], to: str | None
 ) -> NewJob:
-    """Build a job's delivery. It waits for its parents' deliveries to succeed, whatever ``if_failed`` is."""
-    job = job._replace(expires=job.expires_at(at))  # a relative expiry would count from the delivery
+    """Build the outbox job (the "delivery") that will enqueue ``job`` in the jobs' database.
+
+    ``after`` lists the deliveries of the job's parents. They must succeed first, whatever ``if_failed`` says.
+    """
+    # Make a relative expiry absolute now. Otherwise it would count from the delivery, not from the enqueue.
+    job = job._replace(expires=job.expires_at(at))
     prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR, database=to)
     return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
 
@@ -108,19 +115,22 @@ def _build_delivery(
 def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared = PreparedEnqueue.loads(text)
-    home = prepared.database or usual_database()
-    if home not in job_databases():  # retried, because a deploy in progress may add the shard
+    target = prepared.database or usual_database()
+    if (
+        target not in job_databases()
+    ):  # LookupError is retried, because a deploy in progress may add the shard
         raise LookupError(
-            f'The job is for {home!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
+            f'The job is for {target!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
             "that shard again, or cancel this delivery and enqueue the job in another."
         )
     _wait_for_parents(prepared, context.database)
     try:
-        with fail_if_unresponsive(home):  # otherwise hanging deliveries could fill all of this worker's slots
-            if outbox.find_delivery(prepared.job.id, using=home) is not None:
-                raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
-            with shards.in_database(home):  # for the receivers of task_enqueued
-                result = replace(prepared, job=_job_to_deliver(prepared, context, home)).enqueue()
+        # Fail fast if the target database hangs. Otherwise deliveries could fill all of this worker's slots.
+        with fail_if_unresponsive(target):
+            if outbox.find_delivery(prepared.job.id, using=target) is not None:
+                raise GiveUp(f"The outbox is in the jobs' own database, {target!r}. Enqueue without outbox=.")
+            with shards.in_database(target):  # receivers of task_enqueued should see the job's database
+                result = replace(prepared, job=_job_to_deliver(prepared, context, target)).enqueue()
     except OperationExpired as error:
         raise GiveUp(
             f"{prepared.job_name} was not delivered by {prepared.until:%Y-%m-%d %H:%M} UTC. Enqueue it "
@@ -128,17 +138,17 @@ def deliver(context: JobContext, text: str) -> str:
         ) from error
     except Exception as error:
         if isinstance(error, EnqueueOutcomeUnknown) or is_outage(error):
-            _snooze_delivery(context, home, error)
+            _snooze_delivery(context, target, error)
         raise
     failpoint("deliver: enqueued")
     return result.id
 
 
 def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
-    """Snooze while the deliveries of the job's parents are outstanding.
+    """Raise Snooze while any of the job's parents has not yet been delivered from the outbox.
 
-    A latch normally ensures that. There is none if release 0.2.0 wrote this delivery, or if the parent's
-    delivery was not yet visible when this one was written.
+    Normally a delivery doesn't start before its parents' deliveries, because it was enqueued with ``after``.
+    That link is missing if release 0.2.0 wrote the delivery, or if the parent's delivery was not yet visible.
     """
     outstanding = outbox.outstanding_deliveries([each.id for each in prepared.job.after], using=using)
     if not outstanding or clock.read(using) > prepared.until:
@@ -149,25 +159,30 @@ def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
     raise Snooze(MAX_SNOOZE_SECONDS if any(state.is_terminal for state in outstanding.values()) else 1)
 
 
-def _job_to_deliver(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJob:
-    """Return the job to enqueue, with its parents' final ids and the time of the original call."""
+def _job_to_deliver(prepared: PreparedEnqueue, context: JobContext, target: str) -> NewJob:
+    """Return the job to enqueue in the jobs' database.
+
+    A parent that its unique key merged into an existing job is replaced by that job. A job with a key also
+    gets the time of the original enqueue call.
+    """
     job = prepared.job
-    ids = outbox.resulting_job_ids([each.id for each in job.after], using=home)
+    ids = outbox.resulting_job_ids([each.id for each in job.after], using=target)
     job = job._replace(after=tuple(each._replace(id=ids[each.id]) for each in job.after))
     if job.intent is None:
         return job
-    # The two databases' clocks may differ, so convert the time through the call's age. Reading the outbox's
-    # clock first means that any error makes the call seem later, never earlier.
+    # Translate the time of the original enqueue to the target database's clock, which may differ from the
+    # outbox's: subtract the enqueue's age from the target's current time. The outbox's clock is read first,
+    # so the gap between the two reads can only make the result later, never earlier.
     at = to_utc(context._claimed.enqueued_at)
     age = clock.read(context.database) - at
-    call = OutboxCall(at, job.id, here=clock.read(home) - age, until=prepared.until)
+    call = OutboxCall(at, job.id, here=clock.read(target) - age, until=prepared.until)
     return job._replace(intent=job.intent._replace(call=call))
 
 
-def _snooze_delivery(context: JobContext, home: str, error: Exception) -> NoReturn:
+def _snooze_delivery(context: JobContext, target: str, error: Exception) -> NoReturn:
     line = "action=delivery_put_off job=%s database=%s error=%s: %s"
-    logger.warning(line, context.job_id, home, type(error).__name__, one_line_message(error))
-    connections[home].close()  # after a failover, the connection may still point to the old server
+    logger.warning(line, context.job_id, target, type(error).__name__, one_line_message(error))
+    connections[target].close()  # after a failover, the connection may still point to the old server
     raise Snooze(
         snooze_seconds(context.attempt, longest=MAX_SNOOZE_SECONDS, jitter=clock.random_fraction())
     ) from error

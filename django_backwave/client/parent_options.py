@@ -16,7 +16,8 @@ from django_backwave.exceptions import InvalidJob
 
 def parse_parents(value: Any, what: str) -> tuple[Parent, ...]:
     """Validate ``after``, and return its jobs without duplicates. Raises InvalidJob."""
-    if hasattr(value, "as_parents"):  # the return value of enqueue_many; this avoids building each result
+    # The return value of enqueue_many() can list its jobs directly, without building a result for each.
+    if hasattr(value, "as_parents"):
         value = value.as_parents()
     is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
     given = list(islice(value, MAX_PARENTS + 1)) if is_many else [value]
@@ -30,7 +31,7 @@ def parse_parents(value: Any, what: str) -> tuple[Parent, ...]:
     )
 
 
-def _parse_parent(given: Any, whole: Any, what: str) -> Parent:
+def _parse_parent(given: Any, option_value: Any, what: str) -> Parent:
     if isinstance(given, Parent):
         return given
     with suppress(AttributeError, TypeError, ValueError):
@@ -41,12 +42,12 @@ def _parse_parent(given: Any, whole: Any, what: str) -> Parent:
         return with_shard(parent, getattr(job, "database", None))
     raise InvalidJob(
         f"{what} takes results, handles or ids of this package's jobs, got {short_repr(given)}. "
-        + _advice_for_invalid_parent(given, whole)
+        + _advice_for_invalid_parent(given, option_value)
     )
 
 
-def _advice_for_invalid_parent(given: Any, whole: Any) -> str:
-    if isinstance(whole, Mapping) or isinstance(given, Mapping):
+def _advice_for_invalid_parent(given: Any, option_value: Any) -> str:
+    if isinstance(option_value, Mapping) or isinstance(given, Mapping):
         return "Of a dict, pass the values: after=results.values()."
     match given:
         case Task():
@@ -73,7 +74,10 @@ def parse_if_failed(value: Any, what: str) -> IfFailed:
 
 
 def check_latch_count(children: int, parents: int) -> None:
-    """Raise InvalidJob if one call would write too many latches. With a single parent there is no limit."""
+    """Raise InvalidJob if one call would write too many ``Latch`` rows, one for each child and parent pair.
+
+    With a single parent there is no limit.
+    """
     if parents > 1 and children * parents > MAX_PAIRS:
         raise InvalidJob(
             f"{children:,} jobs after {parents:,} others are {children * parents:,} pairs, and one call "

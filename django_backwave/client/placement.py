@@ -16,12 +16,15 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import aliases_running_callbacks, take_sqlite_write_lock
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 
-#: Ids per statement.
+#: The maximum number of job ids in one lookup query.
 BATCH_SIZE = 500
 
 
 class Located(str):
-    """A job id that carries its database, so that backend methods, which take only ids, needn't search."""
+    """A job id string that also carries the alias of the job's database.
+
+    Backend methods such as ``get_result()`` take only an id. The alias saves them from searching every shard.
+    """
 
     __slots__ = ("database",)
     database: str
@@ -42,20 +45,27 @@ def database_for_enqueue(task: object) -> str:
         return shards.check_alias(named, "using(database=)")
     if (outbox := getattr(task, "outbox", None)) is None:
         return database_for_write()
-    if outbox in conf.shards():  # otherwise a view and a handler would choose different databases
+    # Require an explicit target. The fallback below is the worker's shard in a handler but not in a view, so
+    # the same code would send its jobs to different databases.
+    if outbox in conf.shards():
         raise InvalidShard(f"The outbox {outbox!r} is a shard, so say where the job goes: add database=....")
-    return _fallback_database()  # an open transaction belongs to the outbox, so it implies no shard
+    # Ignore any open transaction: it is on the outbox's database, and says nothing about the job's shard.
+    return _fallback_database()
 
 
 def database_for_write() -> str:
-    """Return the shard that the caller is working on, else the jobs' database."""
+    """Return the shard of the caller's ``on_shard()`` block or transaction, or else the jobs' database."""
     if not conf.shards():
         return conf.named_database() or conf.usual_database()
     return implied_shard() or _fallback_database()
 
 
 def database_for_name(what: str, otherwise: str | None = None) -> str:
-    """Return the shard for a lookup by name or key. Raises InvalidShard instead of guessing the shard."""
+    """Return the database in which to look up a schedule's name or a unique key.
+
+    Names and keys can repeat across shards. So if neither the caller's context nor ``otherwise`` gives a
+    shard, this raises InvalidShard instead of guessing.
+    """
     if not conf.shards():
         return conf.jobs_database()
     chosen = implied_shard() or (
@@ -65,9 +75,10 @@ def database_for_name(what: str, otherwise: str | None = None) -> str:
 
 
 def database_for_operation(using: str | None, what: str) -> str:
-    """Return the database for an operation without job ids. With shards, the caller must name one.
+    """Return the database for an operation that is not given job ids, such as pausing a queue.
 
-    The operation reads before it writes, so on SQLite the caller's transaction takes the write lock here.
+    With shards, raises InvalidShard unless the caller has named one. On SQLite this also takes the write lock
+    in the caller's transaction, because the operation reads before it writes.
     """
     if using is None and conf.shards() and not conf.named_database():
         _raise_shard_required(what)
@@ -111,12 +122,15 @@ def implied_shard() -> str | None:
 
 
 def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
-    """Raise InvalidShard for an instance that the handler would save over another row in its own shard."""
-    from django_backwave.store.database.aliases import (
-        database_identity,  # this module may load before the models
-    )
+    """Raise InvalidShard if a model instance comes from another shard than the handler would save it to.
 
-    # Any other alias may be a replica, whose instances are correctly saved to a different database.
+    The handler's ``save()`` would overwrite an unrelated row that has the same primary key.
+    """
+    # Imported here, because this module may be imported before Django has loaded the models.
+    from django_backwave.store.database.aliases import database_identity
+
+    # Check only instances that were loaded from the default database or one that holds jobs. An instance from
+    # any other database may come from a read replica, and then saving it to the primary is correct.
     writable = {*conf.job_databases(), DEFAULT_DB_ALIAS} - {using}
     for row in rows:
         if (own := row._state.db) is None or own not in writable:
@@ -141,25 +155,26 @@ def databases_for_tests() -> list[str]:
     return [alias] if (alias := conf.block_database.get()) else databases_to_search()
 
 
-def find_job_database(job_id: UUID, remembered: object = None) -> str | None:
+def find_job_database(job_id: UUID, known_database: object = None) -> str | None:
     """Return the database that has a job, or will receive it from an outbox. None if it is not found.
 
-    ``remembered`` is the ``database`` of the job's result or handle.
+    ``known_database`` is the ``database`` of the job's result or handle.
     """
     if not conf.shards():
         return conf.jobs_database()
-    known = shards.alias_if_sharded(remembered) if isinstance(remembered, str) else None
+    known = shards.alias_if_sharded(known_database) if isinstance(known_database, str) else None
     return known or next(iter(group_by_database([job_id])), None) or _find_delivery_target(job_id)
 
 
 def _find_delivery_target(job_id: UUID) -> str | None:
-    """Return the target of the job's delivery, so that callers don't mistake the delivery for the job."""
-    from django_backwave.store.latches import find_shard  # this module may load before the models
+    """Return the database to which an outbox will deliver this job, or None if no outbox has the job."""
+    # Imported here, because this module may be imported before Django has loaded the models.
+    from django_backwave.store.latches import find_shard
 
     return next(
         (
-            shards.alias_if_sharded(there)
-            for _, there in find_shard.locate_jobs([job_id], databases_to_search())
+            shards.alias_if_sharded(target)
+            for _, target in find_shard.locate_jobs([job_id], databases_to_search())
         ),
         None,
     )
@@ -179,7 +194,8 @@ def group_by_database(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
             present = _existing_job_ids(alias, remaining)
         except (DatabaseError, InterfaceError) as error:
             error.add_note(f"While looking for the job {remaining[0]} in the database {alias!r}.")
-            if caller_has_transaction(connections[alias]):  # the caller must learn that it is broken
+            # The error has broken the caller's transaction on this database, so don't hide it.
+            if caller_has_transaction(connections[alias]):
                 raise
             errors.append(error)
             continue
@@ -192,9 +208,9 @@ def group_by_database(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
 
 
 def _existing_job_ids(alias: str, job_ids: list[UUID]) -> set[UUID]:
-    from django_backwave.models import Job  # this module may load before the models
+    from django_backwave.models import Job  # imported late: this module may load before the models
 
-    # Exclude deliveries in an outbox, because they have the same id as the job that they deliver.
+    # Exclude an outbox's delivery jobs: each has the same id as the job that it will enqueue.
     jobs = Job.objects.using(alias).exclude(name=DELIVER).values_list("pk", flat=True)
     with nullcontext() if caller_has_transaction(connections[alias]) else fail_if_unresponsive(alias):
         return {id for batch in batched(job_ids, BATCH_SIZE) for id in jobs.filter(pk__in=batch)}

@@ -67,7 +67,7 @@ class PreparedEnqueue:
 
     @property
     def id(self) -> str:
-        """The operation's id, and the id of the job that it makes."""
+        """The id of this prepared enqueue, which is also the id of the job that it creates."""
         return str(self.job.id)
 
     @property
@@ -77,7 +77,7 @@ class PreparedEnqueue:
 
     @property
     def deadline(self) -> datetime:
-        """The time until which it can be enqueued, by the database's clock."""
+        """The time until which ``enqueue()`` can still create the job, by the database's clock."""
         return to_project_datetime(self.until)
 
     def enqueue(self) -> JobResult:
@@ -159,10 +159,11 @@ class PreparedEnqueue:
 
 
 def wrap_plain_enqueue(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
-    """Wrap an ordinary enqueue whose outcome is unknown, so that it can be resolved or repeated.
+    """Build a ``PreparedEnqueue`` for an ordinary enqueue, so that it can be resolved or safely repeated.
 
-    The connection is lost, so the deadline counts from the timestamp in the job's id and not from the
-    database's clock. The deadline never exceeds the retention, so a committed job can't be pruned before it.
+    This is needed when the connection was lost, so the database's clock can't be read. The deadline therefore
+    counts from the timestamp in the job's id. It is no later than the time at which a committed job could be
+    pruned, because after that a repetition would create a duplicate.
     """
     seconds = min(
         DEFAULT_DEADLINE_SECONDS,
@@ -173,7 +174,11 @@ def wrap_plain_enqueue(job: NewJob, backend: str, database: str | None = None) -
 
 
 def _intent_extras(intent: Intent) -> dict[str, Any]:
-    """Return the key options that are serialised outside the digest, so that older releases can load it."""
+    """Return the unique key's options that ``dumps`` stores beside the job, and not inside it.
+
+    Older releases don't know these options. Inside the job, they would change its digest, and those releases
+    would then refuse to load the string.
+    """
     extras = {
         "owner": intent.owner,
         "write_aliases": intent.write_aliases,
@@ -183,7 +188,7 @@ def _intent_extras(intent: Intent) -> dict[str, Any]:
 
 
 def _restore_intent_extras(intent: Intent, document: dict[str, Any]) -> Intent:
-    """Return an intent with the fields that ``_intent_extras`` has written into a document."""
+    """Return ``intent`` with the options that ``_key_options_outside_digest`` wrote into the document."""
     return intent._replace(
         owner=document.get("owner"),
         write_aliases=tuple(document.get("write_aliases", ())),

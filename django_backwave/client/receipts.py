@@ -73,7 +73,7 @@ class Receipt:
 
         if self._note is None or self._written is None or caller_has_transaction(connections[self._using]):
             return False
-        with suppress(SynchronousOnlyOperation):  # a coroutine has aconfirmed()
+        with suppress(SynchronousOnlyOperation):  # async code can't query here; it should call aconfirmed()
             self._note.committed |= is_applied(self._written, using=self._using)
         return self._note.committed
 
@@ -89,9 +89,10 @@ def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
 
 
 class EnqueueTracker:
-    """A context manager around an enqueue, which sets ``disposition`` on every exception that leaves it.
+    """A context manager around an enqueue, which tells the caller whether a failed enqueue wrote its jobs.
 
-    If the connection was lost and the enqueue may have been applied, it raises EnqueueOutcomeUnknown instead.
+    It sets ``disposition`` on every exception that leaves the block. If the connection was lost and the jobs
+    may have been written, it raises EnqueueOutcomeUnknown instead.
     """
 
     __slots__ = ("_call", "_connection", "_pending", "_prepared", "_written")
@@ -102,22 +103,27 @@ class EnqueueTracker:
         self._prepared: PreparedFactory = list
         self._call = _async_call.get()
         if self._call is not None:
-            _async_call.set(None)  # enqueues by hooks and receivers are not part of the async call
+            # Clear the variable, so that a nested enqueue by a hook or a signal receiver is not taken for
+            # the enqueue that the coroutine awaits.
+            _async_call.set(None)
 
     def before_send(self, using: str, prepared: PreparedFactory) -> None:
-        """Record the database and the enqueues that are about to be sent, for the receipt and for errors."""
+        """Record the database and the jobs that are about to be inserted, to report them after an error."""
         if self._call is not None:
             self._call.before_send(prepared)
         self._connection, self._prepared = connections[using], prepared
-        # Check before sending, because a lost connection no longer shows that a transaction was open.
+        # Note now whether a transaction is open, because a lost connection would no longer show that.
         self._pending = needs_commit(self._connection)
 
     def receipt(self, written: UUID) -> Receipt:
-        """Record a successful write, and return its receipt. ``written``: an id that proves the commit."""
+        """Record that the insert has succeeded, and return a ``Receipt`` for it.
+
+        ``written`` is the id of one inserted job. The receipt can look it up to see whether it was committed.
+        """
         self._written = True
         pending = self._pending and caller_has_transaction(self._connection)
-        noted = track_enqueue(self._connection, self._prepared) if pending else None
-        return Receipt(self._connection.alias, noted, written)
+        tracked = track_enqueue(self._connection, self._prepared) if pending else None
+        return Receipt(self._connection.alias, tracked, written)
 
     def __enter__(self) -> Self:
         return self
@@ -125,7 +131,7 @@ class EnqueueTracker:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Set the disposition of an error."""
+        """Record on any exception whether the jobs may have been written, or raise EnqueueOutcomeUnknown."""
         if error is None:
             return
         if self._connection is not None:
@@ -141,12 +147,16 @@ class EnqueueTracker:
         if self._pending and is_database_error(error) and may_have_been_applied(error):
             return False  # a transaction whose connection is lost is never committed
         if self._pending and isinstance(error, TransactionManagementError):
-            return False  # a transaction that a receiver has broken is never committed either
+            return False  # a signal receiver's database error broke the transaction, so it will roll back
         return self._written or getattr(error, "disposition", None) is Disposition.UNKNOWN
 
 
 class _AsyncCall:
-    """An enqueue that a thread runs for a coroutine. A lock decides whether sending or cancelling wins."""
+    """The state that a coroutine shares with the thread that runs its enqueue.
+
+    If the coroutine is cancelled, a lock ensures that the thread either has already recorded the jobs that it
+    sends to the database, or will never send them.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -172,7 +182,11 @@ _async_call: ContextVar[_AsyncCall | None] = ContextVar("backwave_async_call", d
 
 
 async def enqueue_in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Run an enqueue in a thread. On cancellation, the CancelledError's ``prepared`` lists what was sent."""
+    """Run an enqueue function in a thread, and return its result.
+
+    If the coroutine is cancelled, the CancelledError gets an attribute ``prepared``, which lists the enqueues
+    that were already sent to the database.
+    """
     call = _AsyncCall()
 
     def enqueue() -> R:

@@ -99,9 +99,11 @@ def binding_error(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any])
     return _cached_binding_error(task.func, bool(task.takes_context) + len(args), tuple(kwargs))
 
 
-@lru_cache(maxsize=1024)  # binding a call costs more than the rest of the work for a job
-def _cached_binding_error(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]) -> str | None:
-    args, kwargs = (None,) * by_position, dict.fromkeys(by_name)
+@lru_cache(maxsize=1024)  # Signature.bind() is slow, and this check runs for every job
+def _cached_binding_error(
+    func: Callable[..., Any], positional_count: int, keyword_names: tuple[str, ...]
+) -> str | None:
+    args, kwargs = (None,) * positional_count, dict.fromkeys(keyword_names)
     try:
         _cached_signature(func).bind(*args, **kwargs)
     except TypeError as error:
@@ -160,7 +162,7 @@ else:
     signature_of = inspect.signature
 
 
-# These two are cached, because they are needed for every job and ``inspect`` is slow.
+# The next two functions are cached, because they are needed for every job and ``inspect`` is slow.
 _is_coroutine_function = lru_cache(maxsize=512)(inspect.iscoroutinefunction)
 
 

@@ -19,12 +19,15 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.store.reads.lookups import JobRecord
 
-#: Results read per query. Reading 10,000 with large arguments and outputs could take gigabytes.
+#: The number of results read per query. Reading thousands of large jobs at once could take gigabytes.
 BATCH_SIZE = 100
 
 
 class Relatives(Sequence["JobResult"]):
-    """A job's parents or children, in the order of enqueue or of ``after``. Results are read on demand."""
+    """A lazy sequence of the results of a job's parents (the jobs that it waits for) or its children.
+
+    The oldest job comes first. With ``as_given``, the order is that of the ``after`` option.
+    """
 
     def __init__(
         self,
@@ -76,7 +79,8 @@ class Relatives(Sequence["JobResult"]):
         from django_backwave.store.reads import relatives
 
         found = relatives.latches_to_relatives(self._job_id, self._side, using=self._using)
-        pairs = sorted(found.values_list("pk", self._side.value))  # latches are written in the order of after
+        # Latch rows are inserted in the order of the ``after`` option, so their primary keys give that order.
+        pairs = sorted(found.values_list("pk", self._side.value))
         ids = [id for _, id in pairs]
         return ids if self._as_given else sorted(ids)
 
@@ -85,7 +89,7 @@ class Relatives(Sequence["JobResult"]):
 
         rows = lookups.find_records(ids, using=self._using)
         if self._side is Side.PARENTS and len(rows) < len(ids):
-            # Skipping a pruned parent would silently falsify a sum over the parents' outputs.
+            # Raise instead of skipping the pruned parent: a sum of the parents' outputs would be wrong.
             raise ParentPruned(
                 f"The job {min(set(ids) - rows.keys())}, a parent of {self._job_id}, has been pruned with "
                 "its output. counts() still knows how it ended."

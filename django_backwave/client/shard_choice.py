@@ -1,6 +1,7 @@
-"""Chooses a job's shard from its model instances and parents, and warns if the choice looks wrong.
+"""Chooses a job's shard from its model instances and parent jobs, and warns if the choice looks wrong.
 
-``placement.py`` considers only the caller's context, which is all that a message or an operation has.
+This builds on ``placement.py``, which considers only the caller's ``on_shard()`` block, transaction, worker
+and routers. RabbitMQ messages and operations have no instances or parents, and use that module directly.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,32 +25,32 @@ from django_backwave.store.database.open_transactions import caller_has_transact
 from django_backwave.store.database.transactions import take_sqlite_write_lock
 
 
-def choose_database(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
+def choose_database(task: AnyTask, job: NewJob, parents_shard: str | None = None) -> str:
     """Return the database of a job. Raises InvalidJob or ForeignTransaction.
 
-    ``parents_in`` is the result of ``find_parents_shard``, passed in so that a batch looks it up only once.
+    ``parents_shard`` is the result of ``find_parents_shard``. A batch passes it in, to look it up only once.
     """
     if not conf.shards():
         return placement.database_for_enqueue(task)
     job_task = as_backwave_task(task)
-    parents_in = find_parents_shard(job_task) if parents_in is None else parents_in
-    rows = instances_in_call(job_task, parse_payload(job.payload)) if may_have_instances(job) else []
-    home = shard_of_instances(rows)
-    if home and parents_in in (home, "") and _may_go_to(home, job_task):
-        using = home
+    parents_shard = find_parents_shard(job_task) if parents_shard is None else parents_shard
+    instances = instances_in_call(job_task, parse_payload(job.payload)) if may_have_instances(job) else []
+    shard = shard_of_instances(instances)
+    if shard and parents_shard in (shard, "") and _may_go_to(shard, job_task):
+        using = shard
     else:
         using = placement.database_for_enqueue(task)
         if (
-            parents_in not in (using, "")
-            and not _shards_of_instances(rows)
-            and _should_follow_parents(job_task, parents_in, using)
+            parents_shard not in (using, "")
+            and not _shards_of_instances(instances)
+            and _should_follow_parents(job_task, parents_shard, using)
         ):
-            using = parents_in
+            using = parents_shard
     for parent in job_task.after:
         if (parent_shard := _shard_of_parent(parent) or using) != using:
             raise InvalidJob(other_shard_message(job.name, parent.id, parent_shard, using))
-    check_instance_shards(job_task, rows, using)
-    if not (job_task.database or job_task.after or _shards_of_instances(rows)):
+    check_instance_shards(job_task, instances, using)
+    if not (job_task.database or job_task.after or _shards_of_instances(instances)):
         check_shard_was_chosen(job.name, using)
     return using
 
@@ -60,7 +61,7 @@ def find_parents_shard(task: BackWaveTask) -> str:
     Raises InvalidJob if they are in several shards. Parents given as bare ids are looked up only if nothing
     else determines the job's shard.
     """
-    from django_backwave.store.latches import find_shard  # this module may load before the models
+    from django_backwave.store.latches import find_shard  # imported late: the models may not be loaded yet
 
     known = sorted(set(map(_shard_of_parent, task.after)) - {""})
     if len(known) > 1:
@@ -76,12 +77,14 @@ def find_parents_shard(task: BackWaveTask) -> str:
         or (_aliases_in_transaction() and not task.outbox)
     ):
         return next(iter(known), "")
-    if task.outbox:  # search only the outbox: the jobs' database may be down, and a delivery names its target
+    # With an outbox, search only the outbox's database, because the jobs' database may be down. A parent that
+    # is still in the outbox records the shard to which it will be delivered.
+    if task.outbox:
         take_sqlite_write_lock(task.outbox)
     found = find_shard.locate_jobs(
         [task.after[0].id], [task.outbox] if task.outbox else placement.databases_to_search()
     )
-    return next((there for _, there in found), "")
+    return next((shard for _, shard in found), "")
 
 
 def may_have_instances(job: NewJob) -> bool:
@@ -89,16 +92,16 @@ def may_have_instances(job: NewJob) -> bool:
     return ROW in job.payload
 
 
-def shard_of_instances(rows: Sequence[Model]) -> str | None:
+def shard_of_instances(instances: Sequence[Model]) -> str | None:
     """Return the shard of these instances, or None unless they belong to exactly one shard."""
-    found = _shards_of_instances(rows)
+    found = _shards_of_instances(instances)
     return found.pop() if len(found) == 1 else None
 
 
-def check_instance_shards(task: BackWaveTask, rows: Sequence[Model], using: str) -> None:
-    """Refuse or warn if a job goes to another shard than its instances are from."""
-    placement.refuse_foreign_rows(rows, using)
-    if not task.database and (others := sorted(_shards_of_instances(rows) - {using})):
+def check_instance_shards(task: BackWaveTask, instances: Sequence[Model], using: str) -> None:
+    """Raise InvalidShard or warn if a job's model instances come from another shard than the job goes to."""
+    placement.refuse_foreign_rows(instances, using)
+    if not task.database and (others := sorted(_shards_of_instances(instances) - {using})):
         _warn_or_refuse(
             "other_shards_row",
             task.job_name,
@@ -110,7 +113,10 @@ def check_instance_shards(task: BackWaveTask, rows: Sequence[Model], using: str)
 
 
 def check_shard_was_chosen(name: str, using: str) -> None:
-    """Refuse or warn if a job goes to the usual database only because the caller is in no shard."""
+    """Warn if nothing has chosen a shard for a job, so that it goes to the database for jobs without one.
+
+    With ``REQUIRE_SHARD``, raise InvalidShard instead.
+    """
     if (
         using != conf.usual_database()
         or conf.named_database()
@@ -118,7 +124,8 @@ def check_shard_was_chosen(name: str, using: str) -> None:
         or placement.implied_shard()
     ):
         return
-    # A transaction on the usual database doesn't count as a choice: a bare atomic() opens one for any tenant.
+    # An open transaction on that fallback database doesn't count as choosing it: a plain
+    # ``transaction.atomic()`` opens one there, whichever tenant the code is working for.
     if conf.value("REQUIRE_SHARD") or _has_sharded_tables(
         using, tuple(conf.shards()), *map(type, router.routers)
     ):
@@ -131,21 +138,23 @@ def check_shard_was_chosen(name: str, using: str) -> None:
         )
 
 
-def _should_follow_parents(task: BackWaveTask, there: str, using: str) -> bool:
-    """Whether a job goes to its parents' shard instead of the usual database. If so, warn or refuse.
+def _should_follow_parents(task: BackWaveTask, shard: str, using: str) -> bool:
+    """Whether a job for which no shard was chosen should go to its parents' shard.
 
-    A model instance may have sent a parent to that shard. Release 0.3 ran both jobs in the usual database.
+    The parents may be in that shard only because of a model instance in their arguments. Release 0.3 kept
+    such parents and their child in the database for jobs without a shard. So before returning True, this logs
+    a warning, or raises InvalidShard with ``REQUIRE_SHARD``.
     """
     is_chosen = using in conf.shards() and (
         conf.worker_shard or conf.routed_shard() or placement.implied_shard()
     )
-    if using != conf.usual_database() or is_chosen or not _may_go_to(there, task):
+    if using != conf.usual_database() or is_chosen or not _may_go_to(shard, task):
         return False
     _warn_or_refuse(
         "parents_shard",
         task.job_name,
-        f"Nothing has named a shard for {task.job_name}, so it follows its after= to {there!r}, and its "
-        f"queries find the rows of that shard. If that is meant, write using(database={there!r}).",
+        f"Nothing has named a shard for {task.job_name}, so it follows its after= to {shard!r}, and its "
+        f"queries find the rows of that shard. If that is meant, write using(database={shard!r}).",
     )
     return True
 
@@ -156,12 +165,20 @@ def _warn_or_refuse(kind: str, name: str, text: str) -> None:
     mistakes.warn(kind, name, text)
 
 
-def _may_go_to(home: str, task: BackWaveTask) -> bool:
-    """Whether a job may go to ``home``. Only an explicit database or an open transaction prevents that."""
+def _may_go_to(shard: str, task: BackWaveTask) -> bool:
+    """Whether a job may be written to this shard.
+
+    It may not if the caller has named a database, or has an open transaction only on other databases.
+    """
     if task.database or conf.block_database.get():
         return False
-    busy = _aliases_in_transaction()
-    return bool(not busy or home in busy or task.outbox or conf.value("ALLOW_SEPARATE_TRANSACTION"))
+    in_transaction = _aliases_in_transaction()
+    return bool(
+        not in_transaction
+        or shard in in_transaction
+        or task.outbox
+        or conf.value("ALLOW_SEPARATE_TRANSACTION")
+    )
 
 
 def _aliases_in_transaction() -> list[str]:
@@ -172,9 +189,9 @@ def _shard_of_parent(parent: object) -> str:
     return getattr(parent, "database", None) or ""
 
 
-def _shards_of_instances(rows: Sequence[Model]) -> set[str]:
-    kinds = {(type(row), str(row._state.db)) for row in rows}
-    return {home for model, alias in kinds if (home := _shard_of_model(model, alias))}
+def _shards_of_instances(instances: Sequence[Model]) -> set[str]:
+    kinds = {(type(row), str(row._state.db)) for row in instances}
+    return {shard for model, alias in kinds if (shard := _shard_of_model(model, alias))}
 
 
 def _shard_of_model(model: type[Model], alias: str) -> str | None:
@@ -190,21 +207,26 @@ def _shard_of_model(model: type[Model], alias: str) -> str | None:
     return None if others and all(_ask_router(model, each) == alias for each in others) else alias
 
 
-@lru_cache(maxsize=8)  # this queries the routers for every model; their classes are in the cache key
-def _has_sharded_tables(usual: str, aliases: Collection[str], *routers: type) -> bool:
-    """Whether any sharded model also has a table where the usual database's handlers would query it."""
+# Cached, because this asks the routers about every model. The ``routers`` argument is only a cache key.
+@lru_cache(maxsize=8)
+def _has_sharded_tables(fallback_database: str, aliases: Collection[str], *routers: type) -> bool:
+    """Whether a job without a shard could silently read the wrong tenant's rows.
+
+    That is so if a model is routed to the shards, and also has a table in the database that such a job's
+    queries would use.
+    """
     return any(
         any(_ask_router(model, each) == each for each in aliases if each != found)
         and router.allow_migrate_model(found, model)
         for model in apps.get_models()
-        if model._meta.app_label != "django_backwave" and (found := _ask_router(model, usual))
+        if model._meta.app_label != "django_backwave" and (found := _ask_router(model, fallback_database))
     )
 
 
-def _ask_router(model: type[Model], shard: str, question: str = "db_for_write") -> str | None:
+def _ask_router(model: type[Model], shard: str, router_method: str = "db_for_write") -> str | None:
     """Return the database to which the routers send a model's queries in a handler on this shard."""
     with shards.in_database(shard):
         try:
-            return str(getattr(router, question)(model))
-        except Exception:  # a router may need a request, or an instance
+            return str(getattr(router, router_method)(model))
+        except Exception:  # a project's router may fail without a current request or a model instance
             return None

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 _DELAYED_ENQUEUE_HINT = "using(run_after=...).enqueue(...)"
 
-#: The methods of Celery, RQ, Huey, Dramatiq and Procrastinate, and what to write instead.
+#: Maps task methods of Celery, RQ, Huey, Dramatiq and Procrastinate to the call to suggest in their place.
 _METHOD_HINTS = {
     **dict.fromkeys(("delay", "delay_on_commit", "send", "defer"), "enqueue(...)"),
     **dict.fromkeys(("apply_async", "apply_async_on_commit", "send_with_options"), "using(...).enqueue(...)"),
@@ -19,7 +19,10 @@ _METHOD_HINTS = {
 
 
 class _PatchableMethod:
-    """A descriptor for a method that tests may mock. Patches are per handler, so they survive ``using()``."""
+    """A descriptor for a task method that tests may mock, such as ``enqueue``.
+
+    Mocks are stored per handler function, so they also apply to the copies of a task that ``using()`` makes.
+    """
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -28,14 +31,15 @@ class _PatchableMethod:
     def __get__(self, task: Any, owner: Any = None) -> Any:
         if self._patches and task is not None and (patches := self._patches.get(task.func)):
             return patches[-1]
-        # Looked up each time, because tests and error trackers patch Django's class.
+        # Look the real method up on each access, because tests and error trackers patch Django's Task class.
         return getattr(super(TaskMisuseMixin, owner if task is None else task), self._name)
 
     def patch(self, task: Any, value: Any) -> None:
-        """Replace the method. Setting the previous value, as ``monkeypatch`` does, undoes a patch."""
+        """Install a mock. Assigning the previous value, as ``monkeypatch`` does at teardown, removes it."""
         patches = self._patches.setdefault(task.func, [])
         original = getattr(super(TaskMisuseMixin, task), self._name)
-        if value is original or (ismethod(value) and value == original):  # a mock would record ``==``
+        # Use ``==`` only on real methods, because a mock would record the comparison as a call.
+        if value is original or (ismethod(value) and value == original):
             patches.clear()
         elif len(patches) > 1 and patches[-2] is value:
             patches.pop()
@@ -51,7 +55,10 @@ _PATCHABLE = {name: _PatchableMethod() for name in ("enqueue", "aenqueue")}
 
 
 class TaskMisuseMixin:
-    """A base class of ``BackWaveTask``. Type checkers don't see its methods, so they still flag misuse."""
+    """Gives helpful errors when a task is called directly, or used with a method such as Celery's ``delay``.
+
+    The methods are hidden from type checkers, so that those still report such calls as mistakes.
+    """
 
     __slots__ = ()
 
@@ -79,13 +86,16 @@ class TaskMisuseMixin:
             )
 
 
-def allow_patches(frozen: Any) -> None:
-    """Make ``enqueue`` and ``aenqueue`` assignable on a frozen dataclass, which can't define __setattr__."""
+def allow_patches(task_class: Any) -> None:
+    """Let tests assign mocks to ``enqueue`` and ``aenqueue`` on instances of a frozen dataclass.
+
+    A frozen dataclass can't define ``__setattr__`` in its body, so this sets the method afterwards.
+    """
 
     def patchable(name: str) -> _PatchableMethod:
         if name not in _PATCHABLE:
             raise FrozenInstanceError(f"A job's {name!r} can't be changed. using() returns a changed copy.")
         return _PATCHABLE[name]
 
-    frozen.__setattr__ = lambda task, name, value: patchable(name).patch(task, value)
-    frozen.__delattr__ = lambda task, name: patchable(name).undo(task)
+    task_class.__setattr__ = lambda task, name, value: patchable(name).patch(task, value)
+    task_class.__delattr__ = lambda task, name: patchable(name).undo(task)

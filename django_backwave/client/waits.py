@@ -91,15 +91,16 @@ def _timeout_seconds(timeout: Any) -> float | None:
 class _Waiter:
     """The state of one wait for a job, including its notification listener."""
 
-    def __init__(self, handle: JobHandle, timeout: float | None, shell: WaitClock) -> None:
-        self._handle, self._timeout, self._shell = handle, timeout, shell
+    def __init__(self, handle: JobHandle, timeout: float | None, wait_clock: WaitClock) -> None:
+        self._handle, self._timeout, self._wait_clock = handle, timeout, wait_clock
         self._id = UUID(handle.id)
         self._state = JobState.READY
         self._listener: result_waits.EndListener | None = None
         self._listening = False
         self._finished = False
-        self._lock = threading.Lock()  # a thread may finish opening a listener after the wait was cancelled
-        self._began = shell.monotonic()
+        # Guards ``_listener``: a thread may still be opening one when an async wait is cancelled.
+        self._lock = threading.Lock()
+        self._began = wait_clock.monotonic()
 
     def __enter__(self) -> Self:
         return self
@@ -111,7 +112,8 @@ class _Waiter:
 
     def begin(self) -> None:
         """Find the job's database and set up the polling. Raises CannotWait if the wait could never end."""
-        self._using = self._handle._using()  # not in __init__: it may query, which a coroutine can't do
+        # This may query the database, so it can't be in __init__, which an async wait runs in the event loop.
+        self._using = self._handle._using()
         if caller_has_transaction(connections[self._using]):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "
@@ -131,7 +133,7 @@ class _Waiter:
                 "sees it, and so it would never end. Call run_jobs() before you wait."
             )
         self._alias = None if hidden else _listening_alias(self._using)
-        self._pacing = PollSchedule(self._began, self._timeout, may_listen=self._alias is not None)
+        self._poll_schedule = PollSchedule(self._began, self._timeout, may_listen=self._alias is not None)
 
     def poll(self) -> JobResult | None:
         """Poll the job once. Return its result if it has succeeded, or None if it is unfinished.
@@ -172,7 +174,7 @@ class _Waiter:
                 raise JobCancelled(message, self._handle, result)
             case JobState.DEAD_LETTERED | JobState.QUARANTINED:
                 raise JobFailed(message, self._handle, result)
-        return None  # the job was requeued between the two reads
+        return None  # the job was requeued after poll() had read its state, so the wait continues
 
     def _pruned_error(self) -> JobPruned:
         latest, settled_as = _latest_generation(self._handle, self._using)
@@ -189,8 +191,8 @@ class _Waiter:
 
     def should_listen(self) -> bool:
         """Whether to start listening now instead of pausing. Raises WaitTimeout if the time is up."""
-        now = self._shell.monotonic()
-        if self._pacing.is_over(now):
+        now = self._wait_clock.monotonic()
+        if self._poll_schedule.is_over(now):
             raise WaitTimeout(
                 f"Job {self._handle} has not ended within {self._timeout:g} seconds: it was "
                 f"{self._state.label} when last seen, and continues. Wait again with the same handle, or "
@@ -198,10 +200,13 @@ class _Waiter:
                 self._handle,
                 self._state,
             )
-        return not self._listening and self._pacing.should_try_listening(now)
+        return not self._listening and self._poll_schedule.should_try_listening(now)
 
     def listen(self) -> None:
-        """Try to listen for the job's end. Poll afterwards, because the job may have ended just before."""
+        """Try to subscribe to the notification of the job's end. On any error, keep polling instead.
+
+        The caller must poll once afterwards, because the job may have ended before the subscription.
+        """
         try:
             if self._listener is None:
                 self._keep_listener(result_waits.EndListener.try_open(self._alias or self._using))
@@ -222,7 +227,7 @@ class _Waiter:
         """Sleep until the next poll, or until a notification arrives."""
         seconds = self._next_pause()
         if self._listener is None or not self._listening:
-            self._shell.sleep(seconds)
+            self._wait_clock.sleep(seconds)
             return
         try:
             self._listener.wait_for(self._id, seconds)
@@ -233,38 +238,38 @@ class _Waiter:
         """The async version of ``pause``."""
         seconds, listener = self._next_pause(), self._listener
         if listener is None or not self._listening:
-            await self._shell.asleep(seconds)
+            await self._wait_clock.asleep(seconds)
             return
-        loop, heard = asyncio.get_running_loop(), asyncio.Event()
+        loop, woken = asyncio.get_running_loop(), asyncio.Event()
         try:
-            loop.add_reader(listener, self._on_readable, listener, loop, heard)
-        except NotImplementedError:  # not every event loop watches sockets
+            loop.add_reader(listener, self._on_readable, listener, loop, woken)
+        except NotImplementedError:  # some event loops, such as the default on Windows, lack add_reader()
             self._fall_back_to_polling()
             return
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await heard.wait()
+                    await woken.wait()
         finally:
             if self._listening:
                 loop.remove_reader(listener)
 
     def _on_readable(
-        self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
+        self, listener: result_waits.EndListener, loop: asyncio.AbstractEventLoop, woken: asyncio.Event
     ) -> None:
-        """Read pending notifications, and set ``heard`` if the job has ended or the connection has failed."""
+        """Read pending notifications, and set ``woken`` if the job has ended or the connection has failed."""
         try:
             if listener.has_received_end(self._id):
-                heard.set()
+                woken.set()
         except Exception:
             # Remove the reader immediately: the lost connection's file descriptor may soon be reused.
             loop.remove_reader(listener)
             self._fall_back_to_polling()
-            heard.set()
+            woken.set()
 
     def _next_pause(self) -> float:
-        now, chance = self._shell.monotonic(), self._shell.chance()
-        return self._pacing.next_pause_seconds(now, listening=self._listening, chance=chance)
+        now, chance = self._wait_clock.monotonic(), self._wait_clock.chance()
+        return self._poll_schedule.next_pause_seconds(now, listening=self._listening, chance=chance)
 
     def _fall_back_to_polling(self) -> None:
         logger.debug("action=notify_failed job=%s: the wait continues by polling", self._id, exc_info=True)
@@ -278,13 +283,16 @@ class _Waiter:
 
 
 def _listening_alias(using: str) -> str | None:
-    """Return the alias to listen on, or None."""
+    """Return the database alias on which to LISTEN for the job's end, or None if polling is the only way."""
     alias = alias_to_listen(using)
     return None if alias is None or why_cannot_listen(alias) else alias
 
 
 def _latest_generation(handle: JobHandle, using: str) -> tuple[JobHandle | None, JobState | None]:
-    """Return the latest generation of a pruned job's key, and how the job itself ended, if that is known."""
+    """For a pruned job, return the handle of the newest job with its key, and the pruned job's final state.
+
+    Either is None if it is unknown.
+    """
     found = (
         None
         if handle.key is None

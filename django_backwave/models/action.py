@@ -22,7 +22,7 @@ class Action(models.Model):
     name = ExactCharField(_("job name"), max_length=NAME_LENGTH, blank=True, default="", db_default="")
     result = models.CharField(_("result"), max_length=100, blank=True, default="")
     schedule = ExactCharField(_("schedule"), max_length=SCHEDULE_ID_LENGTH, null=True)
-    # A discard's note, a limit's numbers, or a schedule's time before and after.
+    # Extra text: the note of a discard, the numbers set for a limit, or a schedule's old and new time.
     detail = ExactTextField(_("detail"), null=True)
 
     objects = Readable.as_manager()

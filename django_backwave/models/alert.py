@@ -1,4 +1,4 @@
-"""The state of alerting: which findings were reported, and when a worker last polled for new ones."""
+"""The state of alerting: which problems were already reported, and when a worker last checked for more."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -7,7 +7,10 @@ from django_backwave.models.fields import ExactTextField, InstantField
 
 
 class Alert(models.Model):
-    """A table with a single row. Each database has a copy, and the copy with the highest ``version`` wins."""
+    """The alerting state, in a table with one row.
+
+    Each database has a copy of the row. The copy with the highest ``version`` is the current one.
+    """
 
     id = models.SmallIntegerField(_("id"), primary_key=True)
     taken_at = InstantField(_("taken at"), null=True)

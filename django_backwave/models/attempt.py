@@ -1,4 +1,4 @@
-"""The attempt: one claimed try of a job, written once, with its outcome."""
+"""The record of one attempt at a job, which is inserted when the attempt ends."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -22,9 +22,10 @@ OUTCOME_LABELS = {
 
 
 class Attempt(models.Model):
-    """How one attempt ended. Numbers may have gaps, because a job handed back before it started has no row.
+    """How one attempt ended.
 
-    Of several consecutive unroutable attempts, only the first is recorded.
+    A job's attempt numbers may have gaps. No row is written if a worker returns a claimed job to the queue
+    before starting it, and of several consecutive unroutable attempts only the first is recorded.
     """
 
     # No foreign key constraint, because with one an insert would lock the job's row.

@@ -15,7 +15,7 @@ class Consumer(models.Model):
     seen_at = InstantField(_("seen at"))
     # The broker queues to which the consumer is subscribed. Empty while RabbitMQ is unreachable.
     queues = JSONTextField(_("broker queues"))
-    # When the current handler was called, or since when that call has been waiting for the database.
+    # When the running handler was called, or when its call began to wait for the database. Null while idle.
     busy_since = InstantField(_("busy since"), null=True)
     # The number of messages that the consumer could neither handle nor store.
     unacked = models.PositiveIntegerField(_("unacked messages"))

@@ -20,7 +20,7 @@ class Event(models.Model):
     name = ExactCharField(_("name"), max_length=STEP_LENGTH)
     value = JSONTextField(_("value"))
     sent_at = InstantField(_("sent at"))
-    # True while the job may still need to be woken for this event; null afterwards.
+    # True while the job may still have to be woken up to receive this event; null afterwards.
     fresh = models.BooleanField(_("fresh"), null=True)
 
     objects = Readable.as_manager()

@@ -37,7 +37,7 @@ def _exact_collation(connection: BaseDatabaseWrapper) -> str | None:
     if connection.vendor == "mysql":
         is_mariadb = getattr(connection, "mysql_is_mariadb", False)
         return "utf8mb4_nopad_bin" if is_mariadb else "utf8mb4_0900_bin"
-    # PostgreSQL's other collations order by language rules, which is slower and differs by server.
+    # On PostgreSQL use "C". Its other collations follow language rules, which is slower and varies by server.
     return "C" if connection.vendor == "postgresql" else None
 
 
@@ -102,13 +102,13 @@ class JSONTextField(_ExactCollationMixin, _AnyTextField):
             return BrokenJSON(value)
 
     def get_prep_value(self, value: Any) -> str | None:
-        """Encode a value; text already encoded comes as ``EncodedJSON`` and is kept as it is."""
+        """Encode a value as JSON. An ``EncodedJSON`` string is already encoded, and is stored unchanged."""
         if value is None or isinstance(value, EncodedJSON):
             return value
         return encode_json(value)
 
     def to_python(self, value: Any) -> Any:
-        """Decode what ``dumpdata`` has written. Older dumps have the value itself."""
+        """Decode a value from a ``dumpdata`` file. Older dumps hold plain values, which are kept."""
         is_dumped = isinstance(value, str) and value.startswith(_DUMP_PREFIX)
         return decode_json(value.removeprefix(_DUMP_PREFIX)) if is_dumped else value
 
@@ -181,7 +181,10 @@ class InstantField(_DateTimeField):
         return str(value.replace(tzinfo=None))
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        """Guard against invalid values. On PostgreSQL without USE_TZ, select UTC: local time is ambiguous."""
+        """Wrap the selected column, so that a timestamp that Python can't represent doesn't fail the query.
+
+        On PostgreSQL without USE_TZ, also select it in UTC, because local time is ambiguous when DST ends.
+        """
         vendor = compiler.connection.vendor
         shown = safe_timestamp_sql(sql, vendor)
         params = tuple(params) * shown.count(sql)

@@ -26,10 +26,10 @@ class _PerVendorIndex(models.Index):
 
 
 class StateIndex(_PerVendorIndex):
-    """Partial on PostgreSQL; elsewhere a plain index that starts with the state.
+    """An index on the jobs in certain states.
 
-    SQLite has partial indexes, too, but does not use them for a state that is a bound parameter, and
-    MySQL has none.
+    On PostgreSQL it is a partial index. On SQLite and MySQL it is a full index with ``state`` as its first
+    column: MySQL has no partial indexes, and SQLite doesn't use one if the state is a bound parameter.
     """
 
     def __init__(self, *, states: Sequence[int], fields: Sequence[str], name: str) -> None:
@@ -62,7 +62,10 @@ class PresentIndex(StateIndex):
 
 
 class WaitingIndex(StateIndex):
-    """On SQLite, indexes only jobs with a lane, because the claim index covers the other waiting jobs."""
+    """A ``StateIndex`` for waiting jobs. On SQLite it includes only the jobs that have a lane.
+
+    There the index ``backwave_claim`` covers all states, and so already finds the other waiting jobs.
+    """
 
     def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         index = super()._index_for_vendor(schema_editor)
@@ -72,7 +75,7 @@ class WaitingIndex(StateIndex):
 
 
 class FilledIndex(_PerVendorIndex):
-    """Leaves out the rows whose first column is null, where the database can."""
+    """An index that omits rows whose first column is null, if the database supports partial indexes."""
 
     def _index_for_vendor(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
         partial = schema_editor.connection.features.supports_partial_indexes

@@ -13,13 +13,13 @@ from django_backwave.models.readable import Readable
 
 
 class Key(models.Model):
-    """The latest generation of a key in a queue. The row remains after the job's row is pruned.
+    """Records the newest job (the latest *generation*) of a unique key in a queue, and outlives that job.
 
     An enqueue locks this row first, so enqueues of the same key run one after the other.
 
     Attributes:
         id: A hash of queue and key, which makes the pair unique, byte for byte, on every database.
-        forget_at: When the key's ``unique_for`` window ends, or None for never.
+        forget_at: When the key stops being unique, according to ``unique_for``, or None for never.
         settled_as: The final state of the latest generation, set when its job is pruned. Until then this row
             is kept, even after ``forget_at``.
         occurrence: The scheduled time for which a schedule enqueued the latest generation.
@@ -50,7 +50,7 @@ class Key(models.Model):
     objects = Readable.as_manager()
 
     class Meta:
-        """The index lets the pruner find keys whose window has ended."""
+        """The index lets pruning find the keys whose job is gone and whose ``forget_at`` has passed."""
 
         verbose_name = _("key")
         verbose_name_plural = _("keys")
@@ -62,12 +62,15 @@ class Key(models.Model):
 
     @staticmethod
     def id_of(queue: str, key: str) -> UUID:
-        """Return the id of a queue and key. NUL can separate them, because neither contains one."""
+        """Return the primary key of the row for a queue and key: a hash of both, separated by a NUL."""
         return _hash_to_uuid("\0".join((queue, key)))
 
     @staticmethod
     def former_id_of(queue: str, key: str) -> UUID:
-        """Return the id as release 0.2 computed it, which used the name of a ``(str, Enum)`` member."""
+        """Return the primary key that release 0.2 computed for a queue and key.
+
+        It differs from ``id_of`` for a ``(str, Enum)`` member, whose name 0.2 hashed instead of its value.
+        """
         return _hash_to_uuid(f"{queue}\0{key}")
 
 

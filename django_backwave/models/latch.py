@@ -9,18 +9,23 @@ from django_backwave.models.readable import Readable
 
 
 class Latch(models.Model):
-    """Links a child job to one parent. It exists as long as the child, and opens under the child's lock."""
+    """Makes a child job wait for one parent job. The latch is "opened" by setting ``ended_as``.
+
+    That happens while the child's row is locked. The latch is deleted together with the child.
+    """
 
     parent_id = models.UUIDField(_("parent"))
     child = models.ForeignKey(
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("child")
     )
-    # The child's ``if_failed`` option, or HOLD or ORDER from ``core/latches.py``.
+    # What the child does if the parent fails: its ``if_failed`` option, or one of the internal values HOLD
+    # and ORDER, which ``core/latches.py`` describes.
     if_failed = models.CharField(_("if failed"), max_length=10)
-    # The parent's state when the latch was opened, or BY_HAND. Null means shut. A parent that was discarded
-    # with ``done=True`` counts as succeeded.
+    # The state in which the parent ended, or BY_HAND if an operator released the child. Null while the child
+    # still waits. A parent that was discarded with ``done=True`` counts as succeeded.
     ended_as = models.SmallIntegerField(_("ended as"), null=True)
-    # Whether the sweep has yet to set the parent's ``latching`` for this latch.
+    # True while the parent's ``Job.latching`` flag may not yet show that this child waits, for example
+    # because the enqueue couldn't lock the parent's row. A worker's periodic sweep then sets the flag.
     fresh = models.BooleanField(_("fresh"), null=True)
 
     objects = Readable.as_manager()

@@ -13,7 +13,7 @@ class Limit(models.Model):
 
     key = ExactCharField(_("key"), max_length=LANE_LENGTH, primary_key=True)
 
-    # The values that the latest worker's code declares. They are set on a limit's row, not on its lanes.
+    # The limit as declared in the code of the latest worker. A tenant's lane leaves these columns unset.
     each = models.BooleanField(_("for each"), default=False)
     at_once = models.PositiveIntegerField(_("at once"), null=True)
     starts = models.PositiveIntegerField(_("starts"), null=True)
@@ -21,22 +21,24 @@ class Limit(models.Model):
     # The job names under this limit, for the admin and alerts. Workers use the limits in their own code.
     jobs = JSONTextField(_("job names"), null=True)
 
-    # An operator's overrides. A lane's overrides take precedence over its limit's, and both over the code.
+    # An operator's overrides of the declared values. An override for one tenant's lane takes precedence over
+    # an override for the whole limit.
     set_at_once = models.PositiveIntegerField(_("at once, as set"), null=True)
     set_starts = models.PositiveIntegerField(_("starts, as set"), null=True)
     set_per = models.FloatField(_("per (s), as set"), null=True)
     set_by = ExactCharField(_("set by"), max_length=ACTOR_LENGTH, default="")
 
-    # ``spent`` is how many starts were used and not yet refilled at ``spent_at``. ``takes`` is a version that
-    # increases with each write of ``spent``. Without a rate, ``spent_at`` is when the limit was last closed.
+    # The rate limit is a token bucket. ``spent`` is the number of starts that were used and not yet refilled
+    # at the time ``spent_at``. ``takes`` is a version number, which increases with each write of ``spent``.
+    # For a limit without a rate, ``spent_at`` is when ``closed_until`` was last set.
     spent = models.FloatField(_("spent"), default=0.0)
     spent_at = InstantField(_("spent at"))
     takes = models.BigIntegerField(_("takes"), default=0)
     closed_until = InstantField(_("closed until"), null=True)
 
-    # ``turn`` names the jobs that filled the limit at ``turn_since``, as "first limit/queue". If
-    # ``turn_until`` is set, it names the jobs for which one start is reserved until then. Both times are Unix
-    # times in microseconds.
+    # These columns let several queues take turns at one limit; see ``core/gate_rotation.py``. ``turn`` names
+    # a group of jobs, as "first limit/queue". Without ``turn_until``, that group filled the limit at
+    # ``turn_since``. With it, one start is reserved for the group until then. Times are Unix microseconds.
     turn = ExactCharField(_("turn"), max_length=LANE_LENGTH, null=True)
     turn_since = models.BigIntegerField(_("turn since"), null=True)
     turn_until = models.BigIntegerField(_("turn until"), null=True)

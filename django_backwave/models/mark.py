@@ -1,4 +1,4 @@
-"""The mark: whether an effect outside the database was begun, or done, by an earlier attempt of a job."""
+"""The mark: a record that a job has begun or finished a step or a ``context.once()`` block."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -10,7 +10,10 @@ from django_backwave.models.readable import Readable
 
 
 class Mark(models.Model):
-    """One ``context.once(name)`` effect, or one step. Without ``done_at``, it began and may have finished."""
+    """One step or ``context.once(name)`` block of a job.
+
+    If ``done_at`` is null, an attempt has begun the work, but it is unknown whether the work was finished.
+    """
 
     # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(

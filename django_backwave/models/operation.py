@@ -9,7 +9,9 @@ from django_backwave.models.readable import Readable
 
 
 class Operation(models.Model):
-    """One prepared enqueue, written in the same transaction as its job. Without ``job_id``, it never applies.
+    """Records the outcome of one prepared enqueue. It is written in the same transaction as the job.
+
+    A row without ``job_id`` says that the enqueue was not applied, and prevents it from being applied later.
 
     ``id`` is fixed when the enqueue is prepared, and ``digest`` is a hash of the job to enqueue.
     ``generation`` and ``created`` are copied from the result that the enqueue returned.

@@ -1,4 +1,7 @@
-"""Messages in a sequence that RabbitMQ has not yet confirmed. Other messages are stored in their jobs."""
+"""Ordered RabbitMQ messages that are waiting to be published and confirmed.
+
+A message without a sequence needs no such row, because it is stored in the job that publishes it.
+"""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -9,7 +12,7 @@ from django_backwave.models.readable import Readable
 
 
 class Outgoing(models.Model):
-    """One message. Within a sequence the ids rise in the order of the commits.
+    """One unconfirmed message of a sequence. Within a sequence, the ids rise in the order of the commits.
 
     ``refusal`` says why the last try failed, starting with the error's class.
     """
@@ -33,5 +36,5 @@ class Outgoing(models.Model):
 
     @property
     def error(self) -> str:
-        """The error class in ``refusal``. Unlike the message after it, the class is never sensitive."""
+        """The error class at the start of ``refusal``, without the message, which may hold sensitive data."""
         return str(self.refusal).partition(":")[0]

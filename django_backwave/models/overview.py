@@ -6,7 +6,7 @@ from django_backwave.models.tally import Tally
 
 
 class Overview(Tally):
-    """A name for the admin, without a table, rows or permissions of its own."""
+    """A proxy model that exists only to register the overview page in the admin. It has no table."""
 
     class Meta:
         proxy = True

@@ -1,4 +1,4 @@
-"""The place: one of a gate's ``at_once`` concurrency slots, which a running job holds."""
+"""A limit with ``at_once=N`` has up to N "places", and each job that runs under it holds one of them."""
 
 from typing import Any
 
@@ -13,7 +13,10 @@ from django_backwave.models.readable import Readable
 
 
 class Place(models.Model):
-    """Records a place's last holder. The place is free once that attempt stops running, so it can't leak."""
+    """One of a limit's ``at_once`` places, with the job and attempt that last took it.
+
+    The place counts as free as soon as that attempt stops running, so a crashed worker can't leak it.
+    """
 
     id = ExactCharField(_("id"), max_length=LANE_LENGTH, primary_key=True)
     gate = ExactCharField(_("gate"), max_length=LANE_LENGTH)
@@ -35,7 +38,10 @@ class Place(models.Model):
 
     @staticmethod
     def holder_state() -> Any:
-        """Return a subquery for the holder's job state; NULL if the job is gone or has a newer attempt."""
+        """Return a subquery for the state of the job that last took this place.
+
+        It gives NULL if that job was deleted, or has been claimed again since.
+        """
         return Subquery(
             Job.objects.filter(pk=OuterRef("job_id"), attempt=OuterRef("attempt")).values("state")
         )

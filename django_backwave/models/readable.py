@@ -27,9 +27,9 @@ _skip_unreadable = ContextVar("backwave_skips_unreadable", default=False)
 
 @contextmanager
 def skipping_unreadable(on: bool = True) -> Iterator[None]:
-    """Within the block, queries with ``.using()`` leave out rows in which a selected value is unreadable.
+    """Within the block, queries with ``.using()`` skip rows that have a corrupt value in a selected column.
 
-    Only for code that writes nothing.
+    Use it only in code that doesn't write, because a skipped row looks as if it didn't exist.
     """
     token = _skip_unreadable.set(on)
     try:
@@ -39,9 +39,9 @@ def skipping_unreadable(on: bool = True) -> Iterator[None]:
 
 
 def read_optimistically[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
-    """Read without filtering unreadable rows, and repeat with the costly filter only if that read fails.
+    """Call ``read`` without the slow filter that skips corrupt rows. If it fails on one, retry with it.
 
-    Call it inside ``skipping_unreadable()``.
+    Call this inside ``skipping_unreadable()``, which provides the filter for the second try.
     """
     try:
         with skipping_unreadable(False):
@@ -54,7 +54,7 @@ def read_optimistically[Found](read: Callable[[], Found], on_failure: Callable[[
 
 
 class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
-    """The queryset of this package's models, which can exclude rows with unreadable values."""
+    """The queryset class of this package's models. It can skip rows with a value of the wrong type."""
 
     def using(self, alias: str | None) -> Self:
         """Choose the database. Inside ``skipping_unreadable()``, also exclude unreadable rows."""
@@ -68,7 +68,10 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
         return rows
 
     def readable(self) -> Self:
-        """Leave out rows with an unreadable value in a loaded column. Call it after ``only`` or ``defer``."""
+        """Exclude rows that have a value of the wrong type in a column that the query loads.
+
+        Call this after ``only()`` or ``defer()``, because those determine which columns are loaded.
+        """
         mask: dict[Any, Any] = self.query.get_select_mask()
         loaded = [field for field in self.model._meta.concrete_fields if not mask or field in mask]
         names = [field.attname for field in corruptible_fields(loaded, self.db)]
@@ -76,7 +79,7 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
 
 
 def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:
-    """Return the fields in which this database can hold an unreadable value."""
+    """Return the fields in which this database would accept an invalid value from a manual edit."""
     vendor = connections[using].vendor
     return [
         each
@@ -86,7 +89,7 @@ def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:
 
 
 class Unreadable(models.Func):
-    """The condition that one of these columns holds an unreadable value."""
+    """An SQL condition that is true if one of the given columns holds a value of the wrong type."""
 
     output_field = models.BooleanField()
 
@@ -104,7 +107,7 @@ class Unreadable(models.Func):
 
 
 class _SelectsUnreadable(Unreadable):
-    """Like ``Unreadable``, for all columns of this package's tables that the final query selects."""
+    """The same condition as the base class's, for all of this package's columns that the query selects."""
 
     def _columns(self, compiler: Any) -> list[Any]:
         selected = (compiler.select or ()) if _skip_unreadable.get() else ()
@@ -153,9 +156,9 @@ def is_unreadable_error(error: Exception) -> bool:
     )
 
 
-def require_readable(fits: bool) -> None:
-    """Unless ``fits``, raise an error that ``is_unreadable_error`` recognises."""
-    if not fits:
+def require_readable(is_readable: bool) -> None:
+    """Raise TypeError unless ``is_readable``. ``is_unreadable_error`` treats that as a corrupt row."""
+    if not is_readable:
         raise TypeError("a column holds a value of another type, which can only have been written by hand")
 
 

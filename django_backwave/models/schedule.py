@@ -9,11 +9,14 @@ from django_backwave.models.readable import Readable
 
 
 class Schedule(models.Model):
-    """One schedule, ``code:NAME`` or ``stored:NAME``. Its jobs commit together with an update of this row."""
+    """One schedule, with the id ``code:NAME`` if it is declared in code, or else ``stored:NAME``.
+
+    A worker enqueues the schedule's jobs in the same transaction in which it updates this row.
+    """
 
     id = ExactCharField(_("id"), max_length=SCHEDULE_ID_LENGTH, primary_key=True)
-    # ``rule`` is the stored timing, or the timing that a worker last declared. It applies from ``since``.
-    # ``override`` is a timing set by an operator.
+    # ``rule`` is the crontab or interval, as stored or as last declared by a worker. It applies from the time
+    # ``since``. ``override`` is a crontab or interval that an operator has set in its place.
     rule = ExactTextField(_("rule"))
     since = InstantField(_("since"))
     override = ExactTextField(_("override"), null=True)
@@ -22,16 +25,17 @@ class Schedule(models.Model):
     # is in the year 9999 while the schedule is paused.
     done_until = InstantField(_("done until"))
     next_at = InstantField(_("next at"), db_index=True)
-    # The last occurrence, and the job that was enqueued for it or that blocked it.
+    # The last scheduled time, and the job that was enqueued for it, or the existing job that prevented that.
     last_at = InstantField(_("last at"), null=True)
     job_id = models.UUIDField(_("job"), null=True)
     # The value of done_until before the clock went back by more than a day.
     rewound_from = InstantField(_("rewound from"), null=True)
 
-    # Since when workers disagree about the timing, and when the schedule was found to be no longer declared.
+    # ``disputed_since``: since when workers declare different rules for this schedule.
+    # ``retired_at``: when a worker found that the code no longer declares the schedule.
     disputed_since = InstantField(_("disputed since"), null=True)
     retired_at = InstantField(_("retired at"), null=True)
-    # The id of the schedule that replaced this retired one, because its job was moved.
+    # The id of the schedule that replaced this one, because the job was moved and so got another name.
     moved_to = ExactCharField(_("moved to"), max_length=SCHEDULE_ID_LENGTH, null=True)
 
     # Since when enqueueing the schedule's job has been failing, and the class of the last error.

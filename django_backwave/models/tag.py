@@ -10,7 +10,7 @@ from django_backwave.models.readable import Readable
 
 
 class Tag(models.Model):
-    """One key and value of a job, given at enqueue or written with an attempt's outcome, under the fence."""
+    """One tag of a job. It is written at the enqueue, or together with the outcome of an attempt."""
 
     # No foreign key constraint, because with one an insert would lock the job's row.
     job = models.ForeignKey(

@@ -9,7 +9,11 @@ from django_backwave.models.readable import Readable
 
 
 class Tally(models.Model):
-    """The sums of one ``Kind`` over one ``Span``; see ``core/tally.py``. The id is a digest of both."""
+    """The count, run time and waiting time of similar attempts in one period; see ``core/tally.py``.
+
+    Attempts are grouped by job name, queue, outcome, error class and range of run time (``bucket``). The id
+    is a hash of those fields and the period.
+    """
 
     id = models.UUIDField(_("id"), primary_key=True)
     span = models.SmallIntegerField(_("span"))

@@ -1,4 +1,4 @@
-"""The status row of a worker process. The fence never reads it."""
+"""The status row that each worker process keeps up to date. Leases and the fence don't depend on it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from django_backwave.core.bounds import MAX_SECONDS, WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
-#: The key in ``Worker.rules`` that marks a worker with ``--strict``. No schedule has this id, so older
-#: releases ignore it.
+#: The key in ``Worker.rules`` that marks a worker with ``--strict``. The other keys of that dict are schedule
+#: ids. No schedule has this id, so older releases ignore the entry.
 STRICT_KEY = "worker:strict"
 
 #: The key in ``Worker.rules`` that marks a worker whose own connections go through a connection pooler.
@@ -47,13 +47,13 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     # The ids of the schedules that the worker's code declares; null if the worker does not run schedules.
     schedules = JSONTextField(_("schedules"), null=True)
-    # The timing of each of these schedules, by id; null for a release that does not report it.
-    # It also holds ``STRICT_KEY`` and ``POOLED_KEY``.
+    # The crontab or interval of each declared schedule, by schedule id; null if the worker's release doesn't
+    # report them. The dict also holds two flags about the worker, under ``STRICT_KEY`` and ``POOLED_KEY``.
     rules = JSONTextField(_("times of schedules"), null=True)
     # The names of the limits that the worker's code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
     link_away_since = InstantField(_("without RabbitMQ since"), null=True)
-    # A list of ``UnleasedHandler``; null if there are none.
+    # The handlers that still occupy a slot although their attempt has ended; null if there are none.
     unleased = JSONTextField(_("handlers without a lease"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
@@ -71,7 +71,7 @@ class Worker(models.Model):
 
     @classmethod
     def from_db(cls, *args: Any, **options: Any) -> Worker:
-        """Read an invalid list of names as an empty one."""
+        """Load a worker, replacing any corrupt list of queues, job names or schedules with an empty list."""
         worker: Worker = super().from_db(*args, **options)
         for field in ("queues", "excluded_queues", "names", "schedules"):
             if not _is_string_list(vars(worker).get(field, [])) and (
@@ -101,7 +101,10 @@ class Worker(models.Model):
         return isinstance(self.rules, dict) and self.rules.get(POOLED_KEY) is True
 
     def free_slots(self, leases: int) -> int:
-        """Return the number of free slots, given the worker's leases. Prefetching can exceed the slots."""
+        """Return the number of free slots, given how many leases the worker holds.
+
+        A worker that claims jobs ahead can hold more leases than it has slots, so the result is at least 0.
+        """
         return max(0, self.concurrency - leases - len(self.unleased_handlers))
 
     def queues_before(self, queue: str) -> list[str]:

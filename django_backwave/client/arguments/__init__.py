@@ -1,1 +1,4 @@
-"""Stores a call whose arguments are not plain JSON, and rebuilds it. docs/handlers.md has the rules."""
+"""Encodes and decodes job arguments that are not plain JSON, such as dates, enums and model instances.
+
+docs/handlers.md has the rules.
+"""

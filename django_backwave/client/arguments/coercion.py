@@ -1,7 +1,7 @@
 """Converts stored plain values to the enum members or model instances that a handler's annotations name.
 
-Choices are stored as their value. A primary key is stored in place of an instance if the job was enqueued
-before its handler was changed to take the instance.
+This is needed in two cases. A member of a Django ``Choices`` enum is stored as its plain value. And a job has
+a bare primary key if it was enqueued before its handler was changed to take the model instance.
 """
 
 from __future__ import annotations
@@ -35,12 +35,16 @@ if TYPE_CHECKING:
 #: The maximum depth to which a recursive type alias is followed.
 _MAX_ALIAS_DEPTH = 8
 
-#: The keys in ``Shape.inside`` for a list's items, and a dict's keys and values. TypedDict fields use names.
+#: The keys in ``AnnotationShape.nested`` under which the shapes of a list's items, a dict's keys and a dict's
+#: values are stored. The shape of a TypedDict's field is stored under the field's name.
 _ITEM, _KEY, _VALUE = range(3)
 
 
 class Shape:
-    """A parsed annotation: the classes that it allows for a value, and the shapes of the value's contents."""
+    """A parsed type annotation: the classes that it allows, and the annotations nested in it.
+
+    For ``list[Order] | None``, it records that None is allowed, and that the list's items are ``Order``.
+    """
 
     def __init__(self) -> None:
         self.kinds: set[type] = set()
@@ -60,15 +64,15 @@ class Shape:
 
     @property
     def item(self) -> Shape:
-        """The shape of a list's items."""
+        """The parsed annotation of a list's items, such as ``Order`` in ``list[Order]``."""
         return self.inside.get(_ITEM, _ANY)
 
     def value_of(self, key: str) -> Shape:
-        """Return the shape of a dict's value."""
+        """Return the parsed annotation of the value that a dict has under this key."""
         return self.inside.get(key, self.inside.get(_VALUE, _ANY))
 
     def add(self, hint: Hint, depth: int = 0) -> Shape:
-        """Merge an annotation into this shape, and return the shape."""
+        """Add the types that an annotation allows to this object, and return ``self``."""
         value = _evaluate_hint(hint)
         origin, hint = typing.get_origin(value), hint._replace(value=value)
         self.takes_none |= value in (None, type(None))
@@ -95,22 +99,25 @@ class Shape:
         return self
 
     def all_kinds(self, *, with_keys: bool = True) -> set[type]:
-        """Return the classes that this shape and all nested shapes allow."""
+        """Return all classes in the annotation, including nested ones, such as those of a list's items."""
         inside = (each for place, each in self.inside.items() if with_keys or place != _KEY)
         return self.kinds.union(*(each.all_kinds(with_keys=with_keys) for each in inside))
 
     def coerce(self, stored: Any, *, rows: bool = True) -> Any:
-        """Convert a stored value to enum members, and with ``rows`` also primary keys to model references."""
-        kind = type(stored)
-        if kind is list:
+        """Convert the plain values in a stored argument to the enum members that the annotation names.
+
+        With ``rows``, also convert primary keys to references to the annotated model.
+        """
+        cls = type(stored)
+        if cls is list:
             return [self.item.coerce(each, rows=rows) for each in stored]
-        if kind is dict:
+        if cls is dict:
             keys = self.inside.get(_KEY, _ANY)
             return {
                 _to_enum_member(keys.kinds, key): self.value_of(key).coerce(each, rows=rows)
                 for key, each in stored.items()
             }
-        if kind is bool or stored is None:
+        if cls is bool or stored is None:
             return stored
         match list(self.kinds):
             case [model] if rows and is_concrete_model(model):
@@ -121,18 +128,21 @@ class Shape:
 _ANY = Shape()
 
 
-def is_value_like_enum(kind: type) -> bool:
-    """Whether an enum's members can stand in for their values: they are equal, and print the same."""
-    return issubclass(kind, ReprEnum) and kind.__str__ is not Enum.__str__
+def is_value_like_enum(cls: type) -> bool:
+    """Whether an enum's members equal their values and print the same, as with ``StrEnum`` or ``Choices``."""
+    return issubclass(cls, ReprEnum) and cls.__str__ is not Enum.__str__
 
 
-def is_concrete_model(kind: type) -> bool:
+def is_concrete_model(cls: type) -> bool:
     """Whether a class is a Django model that is not abstract."""
-    return issubclass(kind, Model) and kind is not Model and not kind._meta.abstract
+    return issubclass(cls, Model) and cls is not Model and not cls._meta.abstract
 
 
 def may_load_instances(task: BackWaveTask) -> bool:
-    """Whether primary keys may be converted to instances. Not under a decorator, which may do that itself."""
+    """Whether stored primary keys may be converted to the model instances that the annotations name.
+
+    This is False for a decorated handler, because the decorator may expect the key and load the row itself.
+    """
     function = task.func
     while hasattr(function, "__wrapped__"):
         # Decorators made from context managers, such as ``transaction.atomic``, forward arguments unchanged.
@@ -143,7 +153,7 @@ def may_load_instances(task: BackWaveTask) -> bool:
 
 
 def parameter_shapes(task: BackWaveTask) -> dict[str, Shape]:
-    """Return the shapes of a handler's annotated parameters."""
+    """Return the parsed annotation of each annotated parameter of a handler, by parameter name."""
     hints = hints_of(inspect.unwrap(task.func))
     return {name: Shape().add(hints[name]) for name in registry.signature(task).parameters if name in hints}
 
@@ -168,13 +178,17 @@ def rename_id_arguments(task: BackWaveTask, call: Call) -> Call:
     return call._replace(kwargs={new.get(name, name): value for name, value in call.kwargs.items()})
 
 
-@lru_cache(maxsize=1024)  # the function is part of the cache key, because a reload replaces it
+@lru_cache(maxsize=1024)  # the unused argument is the handler, so that a reloaded handler gets a new entry
 def _shapes_for_coercion(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Shape], Shape] | None:
-    """Return the shapes by position, of ``*args``, by name and of ``**kwargs``; None if nothing converts."""
+    """Return a handler's parsed annotations, or None if they name no enum or model to convert to.
+
+    The tuple has four parts: the annotations of the positional parameters, that of ``*args``, those of the
+    keyword parameters by name, and that of ``**kwargs``.
+    """
     task = registry.resolve(name)
     shapes = {} if task is None else parameter_shapes(task)
-    kinds = (kind for shape in shapes.values() for kind in shape.all_kinds())
-    if task is None or not any(is_value_like_enum(kind) or is_concrete_model(kind) for kind in kinds):
+    classes = (cls for shape in shapes.values() for cls in shape.all_kinds())
+    if task is None or not any(is_value_like_enum(cls) or is_concrete_model(cls) for cls in classes):
         return None
     by_position, rest, by_name, others = list[Shape](), _ANY, dict[str, Shape](), _ANY
     for each in registry.signature(task).parameters.values():
@@ -191,13 +205,16 @@ def _shapes_for_coercion(name: str, _: object) -> tuple[list[Shape], Shape, dict
     return by_position, rest, by_name, others
 
 
-def _to_enum_member(kinds: set[type], stored: Any) -> Any:
-    """Return the only enum member with this value. Else, or if any type is allowed, return the value."""
+def _to_enum_member(classes: set[type], stored: Any) -> Any:
+    """Convert a stored value to an enum member, if exactly one of the classes has a member with that value.
+
+    Otherwise, or if the annotation allows any type, return the value unchanged.
+    """
     found = []
-    for kind in () if kinds & {object, Any} else filter(is_value_like_enum, kinds):
+    for cls in () if classes & {object, Any} else filter(is_value_like_enum, classes):
         with suppress(TypeError, ValueError):
-            found.append(kind(stored))
-    # An enum's ``_missing_`` may answer with a member of another value.
+            found.append(cls(stored))
+    # Compare the values too, because an enum's ``_missing_`` hook may return a member with a different value.
     return found[0] if len(found) == 1 and found[0] == stored else stored
 
 
@@ -222,7 +239,7 @@ def _evaluate_hint(hint: Hint) -> Any:
     if type(text) is not str:
         return text
     try:
-        value = eval(text, {}, _GuessingNamespace(namespace_of(hint)))  # noqa: S307 - source code, never a row's text
+        value = eval(text, {}, _GuessingNamespace(namespace_of(hint)))  # noqa: S307 - source code, never stored data
     except Exception:
         return object
     return typing.ForwardRef(value) if type(value) is str else value

@@ -1,4 +1,8 @@
-"""Finds the classes that a job declares. Payloads name classes without a module, so they cause no import."""
+"""Finds the classes that a job's arguments may have: those in its annotations and its ``types`` option.
+
+A payload stores only a class's name, which is looked up among these classes. So stored data can never cause
+an import.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +29,14 @@ class DeclaredClasses:
     def __init__(self) -> None:
         self.classes: dict[str, set[type]] = {}
         self.unresolved: set[UnresolvedName] = set()
-        self._seen: dict[tuple[Any, ...], Hint] = {}  # keeps the hints alive, so that their ids stay unique
+        # The keys contain id() values. Storing the hints keeps them alive, so that no id is reused.
+        self._seen: dict[tuple[Any, ...], Hint] = {}
 
     def add(self, hints: Iterable[Hint | UnresolvedName], *, exact: bool) -> None:
-        """Collect the classes in hints. Those that pass as JSON, such as choices, count only if ``exact``."""
+        """Collect the enums, dataclasses, named tuples and pydantic models that these annotations name.
+
+        Classes that can be stored as plain JSON, such as ``TextChoices``, are collected only with ``exact``.
+        """
         for hint in hints:
             if isinstance(hint, UnresolvedName):
                 self.unresolved.add(hint)
@@ -37,28 +45,31 @@ class DeclaredClasses:
                 self.add(split_hint(hint), exact=exact)
                 self._add_class(hint.value, exact=exact)
 
-    def _add_class(self, kind: Any, *, exact: bool) -> None:
-        if objects.is_declarable(kind):
-            if exact := exact or not objects.passes_as_json(kind):
-                self.classes.setdefault(kind.__qualname__, set()).add(kind)
-            self.add(_field_hints(kind), exact=exact)
-        elif typing.is_typeddict(kind):
-            self.add(hints_of(kind).values(), exact=exact)
+    def _add_class(self, cls: Any, *, exact: bool) -> None:
+        if objects.is_declarable(cls):
+            if exact := exact or not objects.passes_as_json(cls):
+                self.classes.setdefault(cls.__qualname__, set()).add(cls)
+            self.add(_field_hints(cls), exact=exact)
+        elif typing.is_typeddict(cls):
+            self.add(hints_of(cls).values(), exact=exact)
 
 
 def _hint_key(hint: Hint) -> Any:
-    """Return a hint's deduplication key. A recursive alias repeats the same string in new objects."""
+    """Return a key that identifies an annotation, so that each one is visited only once.
+
+    A string annotation is keyed by its text, because a recursive alias yields it in a new object each time.
+    """
     text = getattr(hint.value, "__forward_arg__", hint.value)
     return (text, id(hint.owner)) if type(text) is str else id(hint.value)
 
 
-def _field_hints(kind: Any) -> list[Hint]:
-    if issubclass(kind, Enum):
+def _field_hints(cls: Any) -> list[Hint]:
+    if issubclass(cls, Enum):
         return []
-    if objects.is_pydantic(kind):
-        return [Hint(field.annotation, kind) for field in kind.model_fields.values()]
-    hints = {name: hint for base in reversed(kind.__mro__) for name, hint in hints_of(base).items()}
-    return [hints[name] for name in objects.field_names(kind) if name in hints]
+    if objects.is_pydantic(cls):
+        return [Hint(field.annotation, cls) for field in cls.model_fields.values()]
+    hints = {name: hint for base in reversed(cls.__mro__) for name, hint in hints_of(base).items()}
+    return [hints[name] for name in objects.field_names(cls) if name in hints]
 
 
 def find_declared_classes(task: BackWaveTask) -> DeclaredClasses:
@@ -74,7 +85,8 @@ _declared_cache: dict[tuple[Any, ...], DeclaredClasses] = {}
 
 def classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
-    key = (inspect.unwrap(task.func), task.types)  # an error tracker may wrap it anew for each enqueue
+    # Key by the unwrapped handler, because an error tracker may wrap it anew for each enqueue.
+    key = (inspect.unwrap(task.func), task.types)
     found = _declared_cache.get(key)
     # Retry unresolved names: their module may have been only partly imported at the last lookup.
     if found is None or (found.unresolved and name not in found.classes):
@@ -84,7 +96,7 @@ def classes_named(task: BackWaveTask, name: str) -> set[type]:
 
 def argument_types(task: BackWaveTask) -> tuple[type, ...]:
     """Return the entries of a job's ``types`` that apply to its arguments, and not only to step results."""
-    return tuple(kind for kind in task.types if kind is bytes or objects.is_declarable(kind))
+    return tuple(cls for cls in task.types if cls is bytes or objects.is_declarable(cls))
 
 
 def parse_types(value: Any, what: str) -> tuple[type, ...]:
@@ -93,12 +105,12 @@ def parse_types(value: Any, what: str) -> tuple[type, ...]:
         raise InvalidJob(
             f"{what} must be a list of classes, got {short_repr(value)}. For example: [Address]."
         )
-    for kind in value:
-        is_built_in = isinstance(kind, type) and (kind in (dict, int, tuple) or scalar_of(kind))
-        if not is_built_in and not objects.is_declarable(kind):
+    for cls in value:
+        is_built_in = isinstance(cls, type) and (cls in (dict, int, tuple) or scalar_of(cls))
+        if not is_built_in and not objects.is_declarable(cls):
             raise InvalidJob(
                 f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, and for the "
-                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(kind)}. "
+                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {short_repr(cls)}. "
                 "Take it out: models need no declaration, and other classes can't be stored."
             )
     return tuple(value)

@@ -22,13 +22,13 @@ _COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
 
 
 def decode_call(
-    task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] = Reference.deferred_instance
+    task: BackWaveTask, call: Call, instance_for: Callable[[Reference], Any] = Reference.deferred_instance
 ) -> Call:
     """Return a call with its type tags decoded, without a query. Raises InvalidArguments."""
     if not call.typed:
         return call
-    reader = TagDecoder(task, row_for)
-    return Call(reader.value(call.args), reader.value(call.kwargs))
+    decoder = TagDecoder(task, instance_for)
+    return Call(decoder.value(call.args), decoder.value(call.kwargs))
 
 
 def instances_in_call(task: BackWaveTask, call: Call) -> list[Model]:
@@ -40,10 +40,11 @@ class Arguments:
     """The arguments of an attempt. They are validated immediately; model instances are fetched later."""
 
     def __init__(self, task: BackWaveTask, call: Call) -> None:
-        """Raise InvalidArguments if this code can't rebuild the call."""
+        """Decode the call without fetching model instances. Raises InvalidArguments if that fails."""
         self._task, self._call = task, call
-        self.may_be_gone: Callable[[Reference], bool] = lambda _: False  # a step may have deleted a row
-        self.references: dict[Reference, None] = {}  # a set with an order
+        # Whether an instance may be missing without an error, because an earlier step may have deleted it.
+        self.may_be_gone: Callable[[Reference], bool] = lambda _: False
+        self.references: dict[Reference, None] = {}  # used as an ordered set
         self.unread = decode_call(task, call, self._collect_reference)
 
     def _collect_reference(self, reference: Reference) -> Any:
@@ -57,10 +58,13 @@ class Arguments:
 
 
 class TagDecoder:
-    """Turns JSON with tags into values. ``row_for`` returns the instance for a reference."""
+    """Decodes stored JSON with type tags into Python values.
 
-    def __init__(self, task: BackWaveTask, row_for: Callable[[Reference], Any]) -> None:
-        self._task, self._row_for = task, row_for
+    ``instance_for`` is a function that returns the model instance for a stored reference.
+    """
+
+    def __init__(self, task: BackWaveTask, instance_for: Callable[[Reference], Any]) -> None:
+        self._task, self._instance_for = task, instance_for
 
     def value(self, stored: Any) -> Any:
         """Decode the type tags in a stored value. Raises InvalidArguments."""
@@ -70,7 +74,7 @@ class TagDecoder:
         if kind is dict:
             return {key: self.value(each) for key, each in stored.items()}
         if kind is Reference:
-            return self._row_for(stored)
+            return self._instance_for(stored)
         if kind is not Tagged:
             return stored
         try:
@@ -91,7 +95,7 @@ class TagDecoder:
             case list() if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](self.value(content))
             case [str(), _] | [str(), _, str()] if tag == ROW:
-                return self._row_for(Reference.from_tag(*self.value(content)))
+                return self._instance_for(Reference.from_tag(*self.value(content)))
             case [str(name), str(member)] if tag == ENUM:
                 return objects.decode_member(self._find_class(name, is_enum=True), member)
             case [str(name), fields, *more] if tag == OBJECT and type(fields) is dict:

@@ -6,7 +6,7 @@ from typing import Any
 
 from django_backwave.client.arguments.type_tags import COLLECTIONS, ENUM, OBJECT, ROW, Tagged
 
-#: A list, dict or object that is longer than this gets a line for each item.
+#: A list, dict or object whose text has more characters than this is formatted with one item per line.
 MAX_LINE_WIDTH = 80
 
 

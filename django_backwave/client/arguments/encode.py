@@ -1,7 +1,8 @@
 """Encodes a call's arguments as a JSON payload, or refuses them before any SQL.
 
-Values that Django's tasks accept as JSON are stored in the same way as there, unless the job's ``types``
-lists their class. Any other value, including its contents, is stored with its exact type or refused.
+A value that Django's tasks framework accepts as JSON is stored as Django would store it, so a tuple becomes a
+list. Any other value, and any value whose class the job lists in ``types``, is stored with a type tag that
+restores its exact type. If that is not possible, the value is refused.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ _JSON_REMEDY = (
     "str() of a Decimal, a UUID or a lazy string; or define the function with @job."
 )
 
-#: A few lists that share their items can expand to more values than fit in memory, so the writer has a budget
-#: of ``_BUDGET_FACTOR`` times MAX_PAYLOAD. Each value costs ``_COST_PER_VALUE``, and each character costs 1.
-#: A value takes at least one byte of JSON, so a call within MAX_PAYLOAD never exhausts the budget.
+#: Small nested lists that share their items can expand to more values than fit in memory. So the encoder
+#: stops early when it has used up a budget of ``_BUDGET_FACTOR`` times MAX_PAYLOAD, in which each value costs
+#: ``_COST_PER_VALUE`` and each character costs 1. A value takes at least one byte of JSON, so a call that
+#: fits MAX_PAYLOAD never uses up the budget.
 _COST_PER_VALUE = 8
 _BUDGET_FACTOR = 10
 
@@ -47,7 +49,10 @@ _JSON_SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
 class EncodedCall(NamedTuple):
-    """An encoded call. ``had_tags``: the caller passed values with type tags, such as a result's ``args``."""
+    """A call's arguments after encoding: as JSON ``text``, and as a ``Call``.
+
+    ``had_tags``: some arguments already had type tags, as those from another job's ``result.args`` may.
+    """
 
     text: str
     call: Call
@@ -64,14 +69,14 @@ def encode_call(
     Raises InvalidArguments for a value that can't be stored, and InvalidJob above ``MAX_PAYLOAD`` bytes.
     """
     most = conf.size_in_bytes("MAX_PAYLOAD") if most is None else most
-    writer = TagEncoder(task, most)
-    by_position = [writer.argument(at, value) for at, value in enumerate(args)]
-    by_name = {writer.argument(None, name): writer.argument(name, value) for name, value in kwargs.items()}
-    call = Call(by_position, by_name, writer.typed)
+    encoder = TagEncoder(task, most)
+    by_position = [encoder.argument(at, value) for at, value in enumerate(args)]
+    by_name = {encoder.argument(None, name): encoder.argument(name, value) for name, value in kwargs.items()}
+    call = Call(by_position, by_name, encoder.typed)
     text = payload.encode_within_limit(
         call.stored(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
     )
-    return EncodedCall(text, call, writer.had_tags)
+    return EncodedCall(text, call, encoder.had_tags)
 
 
 class TooLarge(Exception):
@@ -83,8 +88,8 @@ class TagEncoder:
 
     __slots__ = ("_budget_left", "_exact_types", "_max_bytes", "_task", "had_tags", "typed")
 
-    def __init__(self, task: BackWaveTask, most: int) -> None:
-        self._task, self._max_bytes, self._budget_left = task, most, most * _BUDGET_FACTOR
+    def __init__(self, task: BackWaveTask, max_bytes: int) -> None:
+        self._task, self._max_bytes, self._budget_left = task, max_bytes, max_bytes * _BUDGET_FACTOR
         self._exact_types = task.types and argument_types(task)
         self.typed = self.had_tags = False
 
@@ -92,23 +97,23 @@ class TagEncoder:
         """Return any value as JSON with tags. Raises TypeError, ValueError, OverflowError or TooLarge."""
         return self._encode_loosely(value, 0)
 
-    def argument(self, place: int | str | None, value: Any) -> Any:
-        """Encode one argument. ``place`` is its position or name, or None to encode a keyword's name."""
+    def argument(self, position: int | str | None, value: Any) -> Any:
+        """Encode one argument. ``position`` is its index or keyword, or None to encode a keyword itself."""
         try:
-            return self._encode_key(value) if place is None else self._encode_loosely(value, 0)
+            return self._encode_key(value) if position is None else self._encode_loosely(value, 0)
         except (TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
                 f"The payload of {self._task.module_path} is far more than {self._max_bytes:,} bytes of "
                 "JSON. Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
             ) from None
         except (TypeError, ValueError) as error:
-            label = f"args[{place}]" if isinstance(place, int) else f"kwargs[{short_repr(place)}]"
-            label = "an argument's name" if place is None else label
+            label = f"args[{position}]" if isinstance(position, int) else f"kwargs[{short_repr(position)}]"
+            label = "an argument's name" if position is None else label
             remedy = _JSON_REMEDY if self._task.json_only else _REMEDY
             raise InvalidArguments(f"{error} in {label} of {self._task.module_path}. {remedy}") from None
 
     def _encode_loosely(self, value: Any, depth: int) -> Any:
-        """Write a value outside any declared class, where a tuple may become a list."""
+        """Encode a value as plain JSON where possible, even if that changes its type, as tuple to list."""
         kind = type(value)
         if kind in _JSON_SCALAR_TYPES:
             return self._encode_scalar(value)
@@ -117,7 +122,7 @@ class TagEncoder:
         return self._encode_non_json(value, depth)
 
     def _encode_non_json(self, value: Any, depth: int) -> Any:
-        """Continue ``_encode_loosely`` for a value whose type is not a plain JSON type."""
+        """Encode a value that is not of a plain JSON type: convert it to one, or give it a type tag."""
         kind = type(value)
         if kind is Tagged:
             return self._copy_tag(value, depth)
@@ -152,7 +157,7 @@ class TagEncoder:
             return scalar.tag, self._encode_exactly(scalar.write(value), depth)
         if kind in COLLECTIONS:
             items = self._encode_container(list(value), depth, self._encode_exactly)
-            # Equal sets get equal text, whatever the process's hash seed is.
+            # Sort a set's items, so that equal sets give the same JSON whatever the process's hash seed is.
             return COLLECTIONS[kind], items if kind is tuple else sorted(items, key=encode_json)
         if isinstance(value, Model):
             return ROW, self._encode_exactly(Reference.for_instance(value).tag_content(), depth)
@@ -176,7 +181,10 @@ class TagEncoder:
             raise TypeError(f"Two declared classes named {name} (of {modules}; rename one)")
 
     def _copy_tag(self, value: Tagged, depth: int) -> Tagged:
-        """Copy a type tag from a result or a schedule. Re-encoding could change an instance's database."""
+        """Copy a value that already has a type tag, such as one from another job's ``result.args``.
+
+        Decoding and encoding it again could change the database that is recorded for a model instance.
+        """
         if self._task.json_only:
             raise TypeError(f"Value of a job that is not plain JSON ({short_repr(value)})")
         self.typed = self.had_tags = True
@@ -224,12 +232,12 @@ class TagEncoder:
 
 
 def _repr_without_query(value: Any) -> str:
-    """Return a value for a message. The ``repr`` of a QuerySet would be a query."""
+    """Return a value's repr for an error message. For a QuerySet, whose repr queries, name only its model."""
     return f"of {value.model.__name__}" if isinstance(value, QuerySet) else short_repr(value)
 
 
 def _describe_unsupported(value: Any) -> str:
-    """Return a refused value for a message, with what to pass instead."""
+    """Describe an unsupported argument for an error message, with advice on what to pass instead."""
     if isinstance(value, QuerySet | Manager):
         return f"{_repr_without_query(value)}; pass list() of its rows, or their primary keys"
     base = next((each for each in type(value).__mro__ if scalar_of(each)), None)

@@ -66,7 +66,10 @@ class Reference(NamedTuple):
         return [self.model._meta.label, self.pk, *alias]
 
     def deferred_instance(self) -> Model:
-        """Return an instance with only its primary key. It skips ``__init__``, which may read fields."""
+        """Return a model instance that has only its primary key loaded, without a query.
+
+        The model's ``__init__`` is skipped, because a custom one may read other fields and so cause a query.
+        """
         row = self.model.__new__(self.model)
         row._state = ModelState()
         row._state.adding, row._state.db = False, self.alias
@@ -78,10 +81,10 @@ class Reference(NamedTuple):
 def fetch_instances(
     references: Iterable[Reference], *, may_be_gone: Callable[[Reference], bool] = lambda _: False
 ) -> dict[Reference, Model]:
-    """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist.
+    """Fetch the referenced model instances, with one query for each model and database.
 
-    If a row is missing and ``may_be_gone``, its instance has only the primary key. Reading any other field
-    raises RowGone.
+    Raises RowGone or DoesNotExist for a missing row, unless ``may_be_gone(reference)`` is true. Such a row
+    gets a placeholder instance with only its primary key, on which reading any other field raises RowGone.
     """
     found: dict[Reference, Model] = {}
     for model, alias, group in _group_by_model(references):
@@ -128,7 +131,10 @@ def _deleted_placeholder(reference: Reference, alias: str) -> Model:
 
 
 def _fetch_one(reference: Reference, alias: str) -> Model:
-    """Fetch a row whose key may match only by the database's collation, as "abc" and "Abc" do on MySQL."""
+    """Fetch an instance that the bulk query missed. Raises RowGone or DoesNotExist if it has no row.
+
+    The database may match a key that Python doesn't, as MySQL matches "abc" with "Abc".
+    """
     model, pk, _ = reference
     row: Model | None = model._base_manager.using(alias).filter(pk=reference.deferred_instance().pk).first()
     if row is not None:
@@ -154,24 +160,29 @@ def model_and_database(row: Model) -> str:
 def write_alias_of(row: Model) -> str | None:
     """Return the database to which the routers write an instance, or None if that is uncertain."""
     own, for_writes = database_to_fetch_from(row), _ask_routers("db_for_write", row)
-    if for_writes is None:  # any other database could be a replica
+    # No router has an opinion. Only the default database is then certain: any other could be a replica.
+    if for_writes is None:
         return own if own == DEFAULT_DB_ALIAS else None
     if own == for_writes:
         return own
     try:
         for_reads = _ask_routers("db_for_read", row)
     except Exception:
-        # A router may probe its replicas. An enqueue reads no row, so their outage must not fail it.
+        # A router's db_for_read() may contact its replicas and fail. That must not make the enqueue fail.
         return None
-    # If the routers read from the primary or its mirror, they don't explain the instance's database. The
-    # caller may have loaded the instance from another tenant, with ``using()``.
+    # The instance was loaded from another database than the routers write to. If they don't read from a
+    # separate replica either, the caller may have used ``using()`` to load it from another tenant's database.
+    # In that case, and if a shard is involved, it is uncertain where the instance belongs.
     is_unexplained = for_reads is not None and is_alias_or_replica_of(for_reads, for_writes)
     involves_shard = any(alias in conf.shards() for alias in {own, for_writes} - {DEFAULT_DB_ALIAS})
     return None if is_unexplained or involves_shard else for_writes
 
 
 def _ask_routers(method: str, row: Model) -> str | None:
-    """Return the first router's answer. Django's own lookup would fall back on the instance's database."""
+    """Return the database that the first router with an opinion names for an instance, or None.
+
+    Django's own ``router.db_for_*`` never returns None, because it falls back on the instance's database.
+    """
     methods = (getattr(each, method) for each in router.routers if hasattr(each, method))
     return next(filter(None, (ask(row.__class__, instance=row) for ask in methods)), None)
 
@@ -212,7 +223,7 @@ def _normalize_pk(model: type[Model], pk: Any) -> Any:
 
 
 def _is_custom_pk_type(part: Any) -> bool:
-    """Whether a part of a primary key is of a custom field's own class."""
+    """Whether a primary key value is of a custom class, and not a string, number, UUID, date or the like."""
     return not isinstance(part, str | int | float) and scalar_of(type(part)) is None
 
 
@@ -221,7 +232,8 @@ def _normalize_pk_part(field: Any, part: Any) -> Any:
     if _is_custom_pk_type(value):
         value = field.get_prep_value(value)
     if isinstance(value, datetime) and value.utcoffset() is not None:
-        return value.astimezone(UTC)  # in local time, both passes of a repeated DST hour compare equal
+        # Use UTC: when DST ends an hour repeats, and two different local times in it would compare equal.
+        return value.astimezone(UTC)
     if isinstance(value, memoryview):
         return bytes(value)
     return to_base_type(value) if isinstance(value, str | int | float) else value
@@ -230,9 +242,10 @@ def _normalize_pk_part(field: Any, part: Any) -> Any:
 def database_to_fetch_from(row: Model) -> str:
     """Return the database from which a worker will fetch an instance.
 
-    It is decided at the enqueue, because routers may depend on the request's tenant. A replica may lag, so
-    its primary is used. In any other database the same key is a different row. Raises ValueError if the
-    instance's database could be either a replica or a separate database that allows relations.
+    This is decided at the enqueue, because routers may depend on the tenant of the current request. For an
+    instance that was read from a replica, the answer is the primary, because the replica may lag. For any
+    other instance, it is the database from which the instance was loaded. Raises ValueError if it is unclear
+    whether that database is a replica.
     """
     own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
     if own is None or own == for_writes or is_alias_or_replica_of(own, for_writes):

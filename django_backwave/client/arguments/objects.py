@@ -21,42 +21,45 @@ from django_backwave.client.payload import short_repr
 type Default = Callable[[], Any] | None
 
 
-def is_pydantic(kind: type) -> bool:
+def is_pydantic(cls: type) -> bool:
     """Whether a class is a model of pydantic 2."""
-    return hasattr(kind, "__pydantic_fields_set__") and hasattr(kind, "model_construct")
+    return hasattr(cls, "__pydantic_fields_set__") and hasattr(cls, "model_construct")
 
 
-def is_named_tuple(kind: type) -> bool:
+def is_named_tuple(cls: type) -> bool:
     """Whether ``namedtuple`` or ``NamedTuple`` made a class."""
-    return issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
+    return issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
 
 
-def is_declarable(kind: Any) -> bool:
-    """Whether this is a class that a job can declare."""
-    if not isinstance(kind, type):
+def is_declarable(cls: Any) -> bool:
+    """Whether this is an enum, dataclass, named tuple or pydantic model class, which jobs may take."""
+    if not isinstance(cls, type):
         return False
-    has_fields = dataclasses.is_dataclass(kind) or is_pydantic(kind) or is_named_tuple(kind)
-    return has_fields or issubclass(kind, Enum)
+    has_fields = dataclasses.is_dataclass(cls) or is_pydantic(cls) or is_named_tuple(cls)
+    return has_fields or issubclass(cls, Enum)
 
 
-def passes_as_json(kind: type) -> bool:
-    """Whether Django's tasks take the instances of a class, as a string, a number, a list or a dict."""
-    return issubclass(kind, str | int | float | bytes | Mapping | Sequence)
+def passes_as_json(cls: type) -> bool:
+    """Whether Django's tasks framework accepts instances of this class as a string, number, list or dict."""
+    return issubclass(cls, str | int | float | bytes | Mapping | Sequence)
 
 
 def encode_member(member: Enum) -> str:
-    """Return a member's name, or flags as ``READ|WRITE``. Values are not used: ``auto()`` can shift them."""
-    kind = type(member)
+    """Return an enum member's name. Combined flags give their names joined, as in ``READ|WRITE``.
+
+    Names are stored instead of values, because adding a member can change the values that ``auto()`` gives.
+    """
+    cls = type(member)
     if isinstance(member, Flag):
         return _flag_names(member)
-    if kind.__members__.get(member._name_) is not member:
-        raise TypeError(f"Value that is no member of {kind.__qualname__} ({short_repr(member)})")
+    if cls.__members__.get(member._name_) is not member:
+        raise TypeError(f"Value that is no member of {cls.__qualname__} ({short_repr(member)})")
     return member._name_
 
 
 def _flag_names(flags: Flag) -> str:
     names, bits = [], 0
-    # Single bits come first, because a combination such as ALL may grow.
+    # Prefer single flags to named combinations such as ALL, which a later deploy may extend with more flags.
     for name, each in sorted(type(flags).__members__.items(), key=lambda item: item[1].value.bit_count()):
         if each in flags and each.value & ~bits:
             names.append(name)
@@ -68,37 +71,37 @@ def _flag_names(flags: Flag) -> str:
     return "|".join(sorted(names))
 
 
-def decode_member(kind: type[Enum], content: str) -> Enum:
+def decode_member(cls: type[Enum], content: str) -> Enum:
     """Return the enum member or flags with a stored name. Raises LookupError."""
-    if issubclass(kind, Flag):
-        return reduce(or_, (_member_by_name(kind, name) for name in content.split("|") if content), kind(0))
-    return _member_by_name(kind, content)
+    if issubclass(cls, Flag):
+        return reduce(or_, (_member_by_name(cls, name) for name in content.split("|") if content), cls(0))
+    return _member_by_name(cls, content)
 
 
-def _member_by_name[E: Enum](kind: type[E], name: str) -> E:
-    if name not in kind.__members__:
-        raise LookupError(f"{kind.__qualname__} has no member {short_repr(name)}")
-    return kind.__members__[name]
+def _member_by_name[E: Enum](cls: type[E], name: str) -> E:
+    if name not in cls.__members__:
+        raise LookupError(f"{cls.__qualname__} has no member {short_repr(name)}")
+    return cls.__members__[name]
 
 
-def field_names(kind: Any) -> list[str]:
+def field_names(cls: Any) -> list[str]:
     """Return the field names of a dataclass, named tuple or pydantic model."""
-    if is_pydantic(kind):
-        return list(kind.model_fields)
-    return list(kind._fields) if is_named_tuple(kind) else [field.name for field in dataclasses.fields(kind)]
+    if is_pydantic(cls):
+        return list(cls.model_fields)
+    return list(cls._fields) if is_named_tuple(cls) else [field.name for field in dataclasses.fields(cls)]
 
 
-def field_defaults(kind: Any) -> dict[str, Default]:
+def field_defaults(cls: Any) -> dict[str, Default]:
     """Return the fields of a dataclass, named tuple or pydantic model, with their default factories."""
-    if is_pydantic(kind):
+    if is_pydantic(cls):
         return {
-            name: _default_without_validation(field, kind.model_config)
-            for name, field in kind.model_fields.items()
+            name: _default_without_validation(field, cls.model_config)
+            for name, field in cls.model_fields.items()
         }
-    if is_named_tuple(kind):
-        given = kind._field_defaults
-        return {name: partial(given.get, name) if name in given else None for name in kind._fields}
-    return {field.name: _dataclass_default(kind, field) for field in dataclasses.fields(kind)}
+    if is_named_tuple(cls):
+        given = cls._field_defaults
+        return {name: partial(given.get, name) if name in given else None for name in cls._fields}
+    return {field.name: _dataclass_default(cls, field) for field in dataclasses.fields(cls)}
 
 
 def _default_without_validation(field: Any, config: Mapping[str, Any]) -> Default:
@@ -127,10 +130,10 @@ def _pydantic_default(field: Any) -> Default:
     return None if is_required else partial(deepcopy, field.default)
 
 
-def _dataclass_default(kind: type, field: dataclasses.Field[Any]) -> Default:
-    described = getattr(kind, "__pydantic_fields__", {}).get(field.name, field.default)
+def _dataclass_default(cls: type, field: dataclasses.Field[Any]) -> Default:
+    described = getattr(cls, "__pydantic_fields__", {}).get(field.name, field.default)
     if type(described).__module__ == "pydantic.fields":
-        return _default_without_validation(described, getattr(kind, "__pydantic_config__", {}))
+        return _default_without_validation(described, getattr(cls, "__pydantic_config__", {}))
     if field.default is not dataclasses.MISSING:
         return lambda: field.default
     return None if field.default_factory is dataclasses.MISSING else field.default_factory
@@ -138,106 +141,105 @@ def _dataclass_default(kind: type, field: dataclasses.Field[Any]) -> Default:
 
 def get_object_state(value: Any) -> list[Any]:
     """Return an object's state, as arguments for ``build_object``. Raises TypeError if data would be lost."""
-    kind = type(value)
+    cls = type(value)
     state: list[Any] = [_read_fields(value)]
-    if is_pydantic(kind):
+    if is_pydantic(cls):
         state += [sorted(value.model_fields_set), value.__pydantic_private__ or {}, value.model_extra or {}]
-    build_object(kind, *state)  # fail at the enqueue if a worker could not rebuild the object
+    build_object(cls, *state)  # fail at the enqueue if a worker could not rebuild the object
     return state
 
 
 def _read_fields(value: Any) -> dict[str, Any]:
-    kind = type(value)
-    names, held = field_names(kind), attributes.raw_attributes(value)
-    if is_named_tuple(kind):
-        held |= zip(names, tuple.__iter__(value), strict=True)
+    cls = type(value)
+    names, raw = field_names(cls), attributes.raw_attributes(value)
+    if is_named_tuple(cls):
+        raw |= zip(names, tuple.__iter__(value), strict=True)
     if unset := [name for name in names if not hasattr(value, name)]:
-        raise TypeError(f"{kind.__qualname__} without a value for {', '.join(unset)} (set every field)")
+        raise TypeError(f"{cls.__qualname__} without a value for {', '.join(unset)} (set every field)")
     fields = {name: getattr(value, name) for name in names}
     for name, each in fields.items():
-        # Refuse a field that a descriptor converts or stores elsewhere. A field that the instance lacks and
-        # that has no descriptor is fine: its value is a default on the class.
-        if held[name] is not each if name in held else attributes.has_descriptor(kind, name):
-            raise _converted_field_error(kind, name)
-    if more := [
-        name for name in held if name not in fields and not attributes.is_cached_or_dunder(kind, name)
-    ]:
+        # Refuse a field whose value a descriptor converts, or stores under another name: it could not be
+        # restored. A field that is not set on the instance and has no descriptor just reads a class default.
+        if raw[name] is not each if name in raw else attributes.has_descriptor(cls, name):
+            raise _converted_field_error(cls, name)
+    if more := [name for name in raw if name not in fields and not attributes.is_cached_or_dunder(cls, name)]:
         raise TypeError(
-            f"{kind.__qualname__} with attributes that are no fields ({', '.join(sorted(more))}; make them "
+            f"{cls.__qualname__} with attributes that are no fields ({', '.join(sorted(more))}; make them "
             "fields, for example with field(init=False), or cached properties)"
         )
     return fields
 
 
-def _converted_field_error(kind: type, name: str) -> TypeError:
+def _converted_field_error(cls: type, name: str) -> TypeError:
     return TypeError(
-        f"{kind.__qualname__} whose field {name!r} is converted when read, or kept elsewhere (make it a "
+        f"{cls.__qualname__} whose field {name!r} is converted when read, or kept elsewhere (make it a "
         "plain field, and give the property or descriptor another name)"
     )
 
 
-def _new_without_init(kind: type) -> Any:
+def _new_without_init(cls: type) -> Any:
     try:
-        return object.__new__(kind)
+        return object.__new__(cls)
     except TypeError:
         raise TypeError(
-            f"{kind.__qualname__} that extends a built-in type (its fields don't hold all of it; keep that "
+            f"{cls.__qualname__} that extends a built-in type (its fields don't hold all of it; keep that "
             "part in a field)"
         ) from None
 
 
-def build_object(kind: Any, fields: dict[str, Any], *more: Any) -> Any:
+def build_object(cls: Any, fields: dict[str, Any], *more: Any) -> Any:
     """Rebuild an object from its stored state. A field added to the class since then gets its default."""
-    if more and not is_pydantic(kind):
-        raise TypeError(f"{kind.__qualname__} is no pydantic model")
-    values = _fill_defaults(kind, fields)
-    if is_pydantic(kind):
-        value = _build_pydantic_model(kind, values, *more)
-        _expect_no_field_in_extra(kind, value.model_extra or {}, values.keys() - fields.keys())
-    elif is_named_tuple(kind):
-        value = tuple.__new__(kind, values.values())
+    if more and not is_pydantic(cls):
+        raise TypeError(f"{cls.__qualname__} is no pydantic model")
+    values = _fill_defaults(cls, fields)
+    if is_pydantic(cls):
+        value = _build_pydantic_model(cls, values, *more)
+        _expect_no_field_in_extra(cls, value.model_extra or {}, values.keys() - fields.keys())
+    elif is_named_tuple(cls):
+        value = tuple.__new__(cls, values.values())
     else:
-        value = _build_dataclass(kind, values, stored=fields)
+        value = _build_dataclass(cls, values, stored=fields)
     for name, each in fields.items():
         if getattr(value, name, dataclasses.MISSING) is not each:
-            raise _converted_field_error(kind, name)
+            raise _converted_field_error(cls, name)
     return value
 
 
-def _fill_defaults(kind: type, fields: dict[str, Any]) -> dict[str, Any]:
-    names = field_names(kind)
+def _fill_defaults(cls: type, fields: dict[str, Any]) -> dict[str, Any]:
+    names = field_names(cls)
     if gone := fields.keys() - names:
-        raise TypeError(f"{kind.__qualname__} has no field {short_repr(min(gone))}")
-    return {name: fields[name] if name in fields else _default_of(kind, name) for name in names}
+        raise TypeError(f"{cls.__qualname__} has no field {short_repr(min(gone))}")
+    return {name: fields[name] if name in fields else _default_of(cls, name) for name in names}
 
 
-def _default_of(kind: type, name: str) -> Any:
-    if (default := field_defaults(kind)[name]) is None:
+def _default_of(cls: type, name: str) -> Any:
+    if (default := field_defaults(cls)[name]) is None:
         raise TypeError(
-            f"the field {name!r} of {kind.__qualname__} is not stored, and has no default, or one that "
+            f"the field {name!r} of {cls.__qualname__} is not stored, and has no default, or one that "
             "needs validation or other fields"
         )
     return default()
 
 
-def _build_dataclass(kind: Any, values: dict[str, Any], *, stored: dict[str, Any]) -> Any:
-    value = _new_without_init(kind)
-    is_guarded = kind.__dataclass_params__.frozen or hasattr(kind, "__pydantic_fields__")
+def _build_dataclass(cls: Any, values: dict[str, Any], *, stored: dict[str, Any]) -> Any:
+    value = _new_without_init(cls)
+    is_guarded = cls.__dataclass_params__.frozen or hasattr(cls, "__pydantic_fields__")
     assign = object.__setattr__ if is_guarded else setattr
     for name, each in values.items():
-        # A new field's default has not been through its setter yet, so it is assigned as in __init__.
+        # Restore stored values directly, bypassing setters. A field that was added to the class after the
+        # enqueue gets its default by ordinary assignment, as in __init__, so that its setter runs once.
         (attributes.set_raw_attribute if name in stored else assign)(value, name, each)
     return value
 
 
-def _build_pydantic_model(kind: Any, values: dict[str, Any], given: Any, private: Any, extra: Any) -> Any:
+def _build_pydantic_model(cls: Any, values: dict[str, Any], given: Any, private: Any, extra: Any) -> Any:
     """Build a pydantic model as unpickling does. ``model_construct`` would run ``model_post_init``."""
     if (type(given), type(private), type(extra)) != (list, dict, dict) or set(map(type, given)) - {str}:
-        raise TypeError(f"the state of {kind.__qualname__} is damaged")
-    allows_extra = kind.model_config.get("extra") == "allow"
+        raise TypeError(f"the state of {cls.__qualname__} is damaged")
+    allows_extra = cls.model_config.get("extra") == "allow"
     if extra and not allows_extra:
-        raise TypeError(f"{kind.__qualname__} allows no extra value such as {short_repr(min(extra))}")
-    value, private = kind.__new__(kind), _build_private_attributes(kind, private)
+        raise TypeError(f"{cls.__qualname__} allows no extra value such as {short_repr(min(extra))}")
+    value, private = cls.__new__(cls), _build_private_attributes(cls, private)
     value.__setstate__(
         {
             "__dict__": dict(values),
@@ -251,18 +253,21 @@ def _build_pydantic_model(kind: Any, values: dict[str, Any], given: Any, private
     return value
 
 
-def _expect_no_field_in_extra(kind: Any, extra: dict[str, Any], new: set[str]) -> None:
-    """Raise TypeError if an extra value has become a field. Its default would hide that value."""
+def _expect_no_field_in_extra(cls: Any, extra: dict[str, Any], new: set[str]) -> None:
+    """Raise TypeError if a value that pydantic stored as an "extra" has since become a declared field.
+
+    The new field would get its default, and hide the stored value.
+    """
     for name in new:
-        field = kind.model_fields[name]
+        field = cls.model_fields[name]
         aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
         if any(getattr(each, "path", [each])[0] in extra for each in (name, *aliases)):
-            raise TypeError(f"the field {name!r} of {kind.__qualname__} is stored as an extra value")
+            raise TypeError(f"the field {name!r} of {cls.__qualname__} is stored as an extra value")
 
 
-def _build_private_attributes(kind: Any, stored: dict[str, Any]) -> dict[str, Any] | None:
-    known = kind.__private_attributes__
+def _build_private_attributes(cls: Any, stored: dict[str, Any]) -> dict[str, Any] | None:
+    known = cls.__private_attributes__
     if gone := stored.keys() - known.keys():
-        raise TypeError(f"{kind.__qualname__} has no private attribute {short_repr(min(gone))}")
+        raise TypeError(f"{cls.__qualname__} has no private attribute {short_repr(min(gone))}")
     defaults = {name: _pydantic_default(each) for name, each in known.items() if name not in stored}
     return stored | {name: default() for name, default in defaults.items() if default} if known else None

@@ -12,7 +12,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.client.payload import short_repr
 
-#: A fixed context. The thread's context could change a Decimal's string, or parse an invalid one as NaN.
+#: Decimals are converted with this fixed context. The thread's own decimal context could change how a value
+#: is written, or turn an invalid string into NaN instead of raising.
 _DECIMAL_CONTEXT = Context(capitals=1)
 
 _zone_names = cache(available_timezones)
@@ -37,7 +38,8 @@ class Scalar(NamedTuple):
 def _encode_datetime_or_time(value: datetime | time) -> Any:
     """Return the ISO 8601 string, in a list with the zone's name and ``fold`` if the value has either.
 
-    An offset is not enough for a ZoneInfo: adding a day across a DST change would give the wrong time.
+    The zone's name is stored because a UTC offset alone lacks the DST rules, so date arithmetic in the
+    handler could give the wrong time.
     """
     zone, name = value.tzinfo, None
     if type(zone) is ZoneInfo and _is_installed_zone(zone.key):
@@ -53,7 +55,10 @@ def _encode_datetime_or_time(value: datetime | time) -> Any:
 
 
 def _is_installed_zone(key: str | None) -> bool:
-    """Whether a time zone is installed. Needed because ZoneInfo uses any key as a file or package path."""
+    """Whether this is the name of an installed time zone.
+
+    Check stored names with this first, because ZoneInfo would use any string as a file or package path.
+    """
     return key is not None and key.removeprefix("posix/").removeprefix("right/") in _zone_names()
 
 
@@ -67,9 +72,9 @@ def _is_fixed_offset(zone: tzinfo, value: datetime | time) -> bool:
     return len(offsets) == 1 and None not in offsets
 
 
-def _parse_datetime_or_time(kind: type[datetime | time], content: Any) -> datetime | time:
+def _parse_datetime_or_time(cls: type[datetime | time], content: Any) -> datetime | time:
     text, name, fold = (content, None, 0) if isinstance(content, str) else content
-    value = kind.fromisoformat(text).replace(fold=fold)
+    value = cls.fromisoformat(text).replace(fold=fold)
     if name is None:
         return value
     if (offset := value.utcoffset()) is not None:
@@ -84,7 +89,8 @@ _DATETIME = Scalar(
     "$datetime", _encode_datetime_or_time, lambda content: _parse_datetime_or_time(datetime, content)
 )
 
-#: Keyed by the class's dotted path, because freezegun replaces the classes themselves in every module.
+#: The codec for each class, by dotted path. The classes themselves can't be the keys, because in tests
+#: freezegun replaces ``date`` and ``datetime`` in every module.
 _BY_PATH = {
     "builtins.bytes": Scalar("$bytes", lambda value: b64encode(value).decode(), b64decode),
     "datetime.date": _DATE,
@@ -108,6 +114,6 @@ _BY_PATH = {
 BY_TAG = {scalar.tag: scalar for scalar in _BY_PATH.values()}
 
 
-def scalar_of(kind: type) -> Scalar | None:
-    """Return the ``Scalar`` for exactly this class. A subclass may hold extra state, so it gets None."""
-    return _BY_PATH.get(f"{kind.__module__}.{kind.__qualname__}")
+def scalar_of(cls: type) -> Scalar | None:
+    """Return the codec for exactly this class, or None. A subclass has none, as it may hold extra state."""
+    return _BY_PATH.get(f"{cls.__module__}.{cls.__qualname__}")

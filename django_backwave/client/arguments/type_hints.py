@@ -76,9 +76,13 @@ def _inner_types(value: Any) -> list[Any]:
 
 
 def _evaluate_node(node: ast.expr, hint: Hint) -> Iterator[Hint | UnresolvedName]:
-    """Yield an expression's value or, if it fails, its parts: ``Address`` of an unknown ``Seq[Address]``."""
+    """Evaluate part of a string annotation, and yield the result.
+
+    If that fails, yield what can be evaluated inside it. ``Seq[Address]`` thus gives ``Address``, even if
+    ``Seq`` is imported only under TYPE_CHECKING.
+    """
     try:
-        value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never a row's text
+        value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never stored data
     except Exception:
         if isinstance(node, ast.Name | ast.Attribute):
             yield UnresolvedName(hint.module, ast.unparse(node))
@@ -107,4 +111,5 @@ def namespace_of(hint: Hint) -> dict[str, Any]:
     body = vars(owner) if isinstance(owner, type) else {}
     module = getattr(owner, "__globals__", None) or getattr(sys.modules.get(hint.module), "__dict__", {})
     parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
-    return {**body, **module, **parameters}  # a field's default must not hide the class of the same name
+    # Module names override the class body, so that the field ``date: date = None`` doesn't hide its type.
+    return {**body, **module, **parameters}

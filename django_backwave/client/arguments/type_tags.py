@@ -1,7 +1,8 @@
 """The stored form of a call, in which a tag such as ``{"$date": "2026-03-01"}`` stands for a value.
 
-Tags are interpreted only in a *typed* call, whose ``kwargs`` are stored as ``["typed/1", {...}]``. Release
-0.2 never wrote that form, so old rows are never misread, and 0.2 workers report such a job as unroutable.
+Tags are interpreted only in a payload that is marked as *typed*, by storing its ``kwargs`` as
+``["typed/1", {...}]``. Release 0.2 had no tags and never wrote that marker, so a dict in one of its rows is
+never mistaken for a tag. Its workers report a job with the marker as unroutable.
 """
 
 from typing import Any, NamedTuple
@@ -22,10 +23,10 @@ COLLECTIONS: dict[type, str] = {tuple: "$tuple", set: "$set", frozenset: "$froze
 
 
 class Tagged(dict[str, Any]):
-    """A type tag with its content. The subclass distinguishes it from a user's dict with the same keys.
+    """A dict that is a type tag, such as ``{"$date": "2026-03-01"}``, and not a user's dict with those keys.
 
-    A job that is enqueued with another job's ``result.args`` therefore gets the original values, or RowGone
-    for a deleted row. To pass the arguments as plain data, use ``json.dumps(result.args)``.
+    ``result.args`` contains such dicts. If they are passed to another enqueue, that job gets the original
+    values, or RowGone for a deleted row. To pass them as plain data, use ``json.dumps(result.args)``.
     """
 
     __slots__ = ()
@@ -57,13 +58,13 @@ def parse_payload(payload: str) -> Call:
 
 
 def is_typed(stored: Any) -> bool:
-    """Whether the JSON of a payload is a typed call."""
+    """Whether a payload's JSON has the marker which says that its arguments contain type tags."""
     kwargs = stored.get("kwargs") if type(stored) is dict else None
     return type(kwargs) is list and len(kwargs) == 2 and kwargs[0] == TYPED
 
 
 def unescape_call(stored: Any) -> Any:
-    """Return the JSON of a payload with a dict for ``kwargs``, and its tags as ``Tagged``."""
+    """Remove the "typed/1" marker from a payload's JSON, and turn its type tags into ``Tagged`` dicts."""
     if not is_typed(stored):
         return stored
     try:
@@ -71,7 +72,7 @@ def unescape_call(stored: Any) -> Any:
             "args": unescape_tags(stored.get("args")),
             "kwargs": unescape_tags(stored["kwargs"][1]),
         }
-    except RecursionError:  # no enqueue nests this deeply; left undecoded, the payload is rejected later
+    except RecursionError:  # no enqueue writes such deep nesting; the undecoded payload is rejected later
         return stored
 
 
@@ -91,7 +92,7 @@ def has_tags(value: Any) -> bool:
 
 
 def escape_tags(value: Any) -> Any:
-    """Return JSON in which tags are plain dicts, and dicts that look like tags are wrapped."""
+    """Prepare a value for storage: wrap each user's dict that looks like a type tag in ``{"$dict": ...}``."""
     if isinstance(value, list):
         return [escape_tags(each) for each in value]
     if not isinstance(value, dict):
