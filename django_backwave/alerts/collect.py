@@ -25,7 +25,7 @@ logger = get_logger("monitoring")
 
 
 class FindingCollector:
-    """Collects the findings of one poll in ``seen``, and what could not be checked in ``unread``.
+    """Collects the problems that one poll finds in ``seen``, and what it could not check in ``unread``.
 
     ``current_keys`` maps the key that earlier releases give a finding to its current key.
     """
@@ -37,38 +37,38 @@ class FindingCollector:
         self.current_keys: dict[str, str] = {}
 
     def read_databases(self, errors: Mapping[str, Exception]) -> None:
-        """Check each database. ``errors``: the errors, by alias, from trying to take the turn."""
+        """Check each database for problems. ``errors``: by alias, the errors from locking its alert row."""
         for using in aliases_with_jobs():
-            figures = Metrics(using)
+            metrics = Metrics(using)
             # Don't wait a second time for a server that is unreachable.
-            figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
-            if not figures.failed:
-                figures.read(partial(self._check_database, figures))
-            if figures.failed:
+            metrics.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
+            if not metrics.failed:
+                metrics.read(partial(self._check_database, metrics))
+            if metrics.failed:
                 self.unread.databases.add(using)
                 self._add_finding(Concern(_("The database does not answer, or not in time."), ""), using)
         for key, finding in self.seen.items():
-            # An undelivered outbox is only a symptom of the unreachable database.
+            # While a database is down, undelivered outbox jobs are only a symptom, and trigger no alert.
             if self.unread.databases and decide.parse_key(key)[0] == "undelivered":
                 self.seen[key] = finding._replace(is_echo=True)
 
-    def _check_database(self, figures: Metrics) -> None:
-        using, guard = figures.using, partial(self._isolate_rule_errors, figures.using)
+    def _check_database(self, metrics: Metrics) -> None:
+        using, guard = metrics.using, partial(self._isolate_rule_errors, metrics.using)
         deaths: dict[object, float] = {}
         with guard("given-up"):
-            deaths = _latest_dead_letter_times(figures)
-            if figures.has_more_dead:
+            deaths = _latest_dead_letter_times(metrics)
+            if metrics.has_more_dead:
                 self.unread.dead_letters.add(using)
-        for concern in needs_attention.overview_concerns(figures, guard):
+        for concern in needs_attention.overview_concerns(metrics, guard):
             if not (self._after_drain and concern.rule == "no-worker"):
                 with guard(concern.rule):
                     self._add_finding(concern, using, last_death=deaths.get(concern.subject, 0.0))
-        # Keep the findings that are mere symptoms (echoes), or they would count as resolved. After a drain,
-        # "no-worker" is not reported, so an unserved queue is then a finding of its own.
-        own = ("unserved", "unserved-lane") if self._after_drain else ()
-        for concern in needs_attention.concerns_except_dead_letters(figures, guard):
+        # Also add the problems that are only symptoms of another. They trigger no alert, but would count as
+        # resolved if left out. After a drain, "no-worker" is not reported, so unserved queues must be.
+        not_symptoms = ("unserved", "unserved-lane") if self._after_drain else ()
+        for concern in needs_attention.concerns_except_dead_letters(metrics, guard):
             with guard(concern.rule):
-                self._add_finding(concern, using, is_echo=concern.rule not in own)
+                self._add_finding(concern, using, is_echo=concern.rule not in not_symptoms)
 
     @contextmanager
     def _isolate_rule_errors(self, using: str, rule: str) -> Iterator[None]:
@@ -81,7 +81,7 @@ class FindingCollector:
             if (using, rule) not in self.unread.rules:
                 self.unread.rules.add((using, rule))
                 error_name = type(error).__name__
-                # Log a warning: every worker may get here every minute, and an ERROR might be mailed.
+                # Use WARNING, because this may repeat every minute, and Django may mail each ERROR.
                 line = "action=rule_failed database=%s rule=%s error=%s"
                 logger.warning(line, using, rule, error_name, exc_info=error)
                 text = _("The rule %(rule)s can't be checked: %(error)s. See action=rule_failed in the log.")
@@ -91,7 +91,7 @@ class FindingCollector:
     def _add_finding(
         self, concern: Concern, using: str, *, last_death: float = 0.0, is_echo: bool = False
     ) -> None:
-        """Add a finding unless its key already has one. ``last_death``: when its newest dead letter ended."""
+        """Record a problem unless it is known. ``last_death``: when its newest dead letter ended."""
         identity = (using, concern.rule, concern.queue, concern.subject)
         if (key := decide.key_of(*identity)) in self.seen:
             return
@@ -109,15 +109,15 @@ class FindingCollector:
         )
 
 
-def _latest_dead_letter_times(figures: Metrics) -> dict[object, float]:
+def _latest_dead_letter_times(metrics: Metrics) -> dict[object, float]:
     """Return when the newest dead letter of each job name and error ended."""
-    newest = {ids[0]: group for group, ids in figures.dead_by_error.items()}
-    ends = Job.objects.using(figures.using).filter(pk__in=newest).values_list("pk", "finished_at")
+    newest = {ids[0]: group for group, ids in metrics.dead_by_error.items()}
+    ends = Job.objects.using(metrics.using).filter(pk__in=newest).values_list("pk", "finished_at")
     return {newest[job_id]: end.timestamp() for job_id, end in ends if end}
 
 
 def _finding_text(concern: Concern, using: str) -> str:
-    """Return a concern's text without its tenant, and with its database if there are several."""
+    """Return a problem's text for the digest: without the tenant's name, and with the database if needed."""
     text = concern.text
     if concern.gate:
         text = text.replace(quote_if_unprintable(concern.gate), quote_if_unprintable(concern.subject))

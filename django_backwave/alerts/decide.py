@@ -5,12 +5,13 @@ from ast import literal_eval
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-#: How long a finding must last to be reported, and be gone to be resolved. Deploys take less time.
+#: How long a problem must last before it is reported, and how long it must be gone before it counts as
+#: resolved. The delays keep a short interruption, such as a deploy, from causing alerts.
 REPORT_AFTER_SECONDS = 45.0
 RESOLVE_AFTER_SECONDS = 300.0
 
-#: The minimum time between digests that only add dead letters to a finding. It is less than an hour, because
-#: an hourly cron job may run early.
+#: The minimum time before a reported problem is reported again because it has more dead letters. It is a bit
+#: less than an hour, so that an hourly cron job that runs slightly early still sends the report.
 REPEAT_AFTER_SECONDS = 3500.0
 
 
@@ -32,22 +33,25 @@ class Finding(NamedTuple):
     at_least: bool = False  # ``number`` is a lower bound
 
 
-#: Findings by key. A key stays the same when a finding's counts and ages change.
+#: Maps the key of each problem to its latest state. The key doesn't change with the problem's counts or age.
 type Findings = Mapping[str, Finding]
 
 
 def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
-    """Return a finding's key, which ``parse_key`` can parse."""
+    """Return the string that identifies a problem across polls. ``parse_finding_key`` reverses this."""
     return repr(_as_literal((database, rule, queue, subject)))
 
 
 def former_key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
-    """Return the key that 0.4 and 0.5 write. It differs if a name is the member of an enum."""
+    """Return the key under which releases 0.4 and 0.5 store a problem.
+
+    It differs from today's key if a queue or job name is the member of an enum.
+    """
     return repr((database, rule, queue, subject))
 
 
 def _as_literal(value: object) -> object:
-    """Return a value whose ``repr`` is a literal, also for a subclass of ``str`` with its own ``__str__``."""
+    """Convert a value to plain strings and tuples, so that ``literal_eval`` can parse its ``repr``."""
     if isinstance(value, tuple):
         return tuple(map(_as_literal, value))
     if isinstance(value, str):
@@ -59,16 +63,16 @@ def parse_key(key: str) -> tuple[str, str | None, Any]:
     """Return the rule, the queue and the subject in a key."""
     try:
         _, rule, queue, subject = literal_eval(key)
-    except (SyntaxError, ValueError):  # a former key with an enum's member: only its rule can be read
+    except (SyntaxError, ValueError):  # an old release's key with an enum's repr; extract only the rule
         match = re.search(r", '([a-z-]*)', ", key)
         rule, queue, subject = match and match[1], None, None
     return rule or "database-away", queue, subject
 
 
-def with_current_keys(kept: Findings, current_keys: Mapping[str, str]) -> Findings:
-    """Move findings from their former keys, so that what was reported is neither new nor resolved."""
+def with_current_keys(stored: Findings, current_keys: Mapping[str, str]) -> Findings:
+    """Re-key the findings that older releases stored, so that they don't seem resolved and then new again."""
     renamed: dict[str, Finding] = {}
-    for stored_key, finding in kept.items():
+    for stored_key, finding in stored.items():
         key = current_keys.get(stored_key, stored_key)
         # Workers of two releases may have stored both keys. The finding that was reported wins.
         if key not in renamed or renamed[key].reported_at is None:
@@ -95,22 +99,29 @@ class UnreadSources(NamedTuple):
 
 
 def merge_findings(
-    kept: Findings, seen: Findings, now: float, *, unread: UnreadSources, at_once: bool
+    stored: Findings, seen: Findings, now: float, *, unread: UnreadSources, at_once: bool
 ) -> Findings:
-    """Merge a poll's findings into the stored ones. ``at_once``: report them without a confirming poll."""
+    """Merge the problems that a poll has ``seen`` into the ``stored`` ones, and mark those to report.
+
+    Most new problems are reported only once a later poll confirms them, unless ``at_once`` is true.
+    """
     found = {
         key: each._replace(last_seen=now) if unread.may_hide(key, each) else each._replace(was_gone=True)
-        for key, each in kept.items()
+        for key, each in stored.items()
         if each.is_news or each.reported_at is not None
     }
     for key, each in seen.items():
-        old = kept.get(key, each._replace(last_death=0.0))
+        old = stored.get(key, each._replace(last_death=0.0))
         if each.last_death:  # dead letters don't go away by themselves, so they need no confirming poll
             is_news = each.last_death > old.last_death
-            if is_news and old.was_gone:  # an operator cleared the old ones, and believes the cause is fixed
+            # If the earlier dead letters were cleared, the operator believes that the cause is fixed. So
+            # report new ones immediately, without the usual pause between repeats.
+            if is_news and old.was_gone:
                 old = old._replace(reported_at=None)
         else:
-            if old.is_echo:  # a symptom may outlast its cause by a moment, so restart its timer
+            # So far this was a symptom of another problem, and it may outlast that problem briefly. So
+            # restart the time for which it must last before it is reported.
+            if old.is_echo:
                 old = old._replace(first_seen=now)
             has_lasted = at_once or abs(now - old.first_seen) >= REPORT_AFTER_SECONDS
             is_news = has_lasted and old.reported_at is None and not each.is_echo
@@ -129,7 +140,7 @@ def is_resolved(finding: Finding, now: float) -> bool:
 
 
 def is_digest_due(finding: Finding, now: float) -> bool:
-    """Whether a finding is a reason for a digest."""
+    """Whether a finding calls for a digest now: it is resolved, or it is new and not reported recently."""
     is_quiet = finding.reported_at is not None and abs(now - finding.reported_at) < REPEAT_AFTER_SECONDS
     return (finding.is_news and not is_quiet) or is_resolved(finding, now)
 

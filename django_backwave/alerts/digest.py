@@ -67,7 +67,7 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     """Build a digest of the new, open and resolved findings. ``overview``: the overview page's URL."""
     resolved = [each._replace(url="") for each in findings.values() if is_resolved(each, now)]
     others = [each for each in findings.values() if not is_resolved(each, now)]
-    # The subject shows the first finding, so sort an outage before the dead letters that it may have caused.
+    # The subject shows the first finding. Sort dead letters last, because an outage may have caused them.
     others.sort(key=lambda each: (each.reported_at is not None, bool(each.last_death)))
     new = [each for each in others if each.is_news]
     still = [each for each in others if each.reported_at is not None and not each.is_news]

@@ -25,7 +25,7 @@ def site_origin() -> str:
 
 
 def admin_url(using: str, concern: Concern | None = None) -> str:
-    """Return the URL of a concern's list, or else of the overview; empty if no admin site has the pages."""
+    """Return the URL of the admin list that shows a problem, or else of the overview; empty without admin."""
     set_script_prefix(settings.FORCE_SCRIPT_NAME or "/")  # Django sets it only in the main thread
     with suppress(Exception):  # an error in the URLconf must not prevent the alert
         return site_origin() + _admin_path(using, concern)

@@ -1,4 +1,4 @@
-"""One poll: take the turn, check all databases, deliver a digest, and only then mark it as reported."""
+"""Runs one alert poll: takes the lock, checks all databases, sends a digest, and then stores the findings."""
 
 import logging
 from asyncio import CancelledError
@@ -36,15 +36,16 @@ logger = get_logger("monitoring")
 #: How long to wait for the project's ALERT function.
 CALL_TIMEOUT_SECONDS = 120.0
 
-#: The timeout for the statements that the metrics' own time limit doesn't cover.
+#: The timeout for a poll's other statements. The queries for metrics have a time limit of their own.
 ALERT_STATEMENT_TIMEOUT_SECONDS = 2 * STATEMENT_TIMEOUT_SECONDS
 
-#: If no process has polled for this long, no worker is running that would confirm a single poll's findings.
+#: If no process has polled for this long, no second poll can be expected to confirm a problem. A one-off
+#: poll, such as from cron, then reports problems immediately.
 UNWATCHED_AFTER_SECONDS = 150.0
 
 
 class DigestWaits(Exception):
-    """The project's function has handed a digest to a job that can't run."""
+    """The project's ALERT function has enqueued a job to send a digest, but that job's queue is stuck."""
 
 
 def poll_alerts(
@@ -52,13 +53,14 @@ def poll_alerts(
 ) -> bool:
     """Poll, unless another process is polling or did within ``rest`` seconds. Return False after a failure.
 
-    A caller without ``rest`` may not poll again for hours. ``after_drain``: the caller is a worker that has
-    just finished its drain, so the lack of live workers is not reported. ``shared``: a worker's connection.
+    Without ``rest``, the call is a one-off poll, such as from cron. ``after_drain``: the caller is a worker
+    that has just finished its drain, so the lack of live workers is not reported. ``shared``: the connection
+    that a worker's threads share.
     """
     try:
         _call_with_timeout(store.TURN_SECONDS, "alert-look", partial(_poll_once, rest, after_drain, shared))
     except (Exception, SystemExit, CancelledError) as error:
-        # In an outage every worker gets here every minute, and an ERROR might be mailed.
+        # Use WARNING for errors that repeat every minute during an outage, as Django may mail each ERROR.
         level = (
             logging.WARNING if is_database_error(error) or isinstance(error, DigestWaits) else logging.ERROR
         )
@@ -74,7 +76,8 @@ def _call_with_timeout(seconds: float, name: str, function: Callable[[], object]
 
     def run() -> None:
         try:
-            with ExitStack() as stack, shards.in_database(conf.usual_database()):  # in a shard's worker too
+            # Route to the usual database, even if this worker serves another shard.
+            with ExitStack() as stack, shards.in_database(conf.usual_database()):
                 stack.callback(connections.close_all)
                 function()
         except BaseException as error:
@@ -91,28 +94,29 @@ def _call_with_timeout(seconds: float, name: str, function: Callable[[], object]
         raise error
 
 
-def _poll_once(rest: float, after_drain: bool, shared: SharedConnection | None) -> None:
+def _poll_once(min_interval: float, after_drain: bool, shared: SharedConnection | None) -> None:
     rows: dict[str, Alert] = {}
     findings: Findings | None = None
     try:
         with _hold_connections(shared):
-            errors = _take_turn(rows, rest, shared)
+            errors = _take_turn(rows, min_interval, shared)
             if errors is None:
                 return
             newest = max(rows.values(), key=lambda row: row.version)
             now = clock.read(next(iter(rows))).timestamp()
-            survey = FindingCollector(now, after_drain=after_drain)
-            survey.read_databases(errors)
+            collector = FindingCollector(now, after_drain=after_drain)
+            collector.read_databases(errors)
         is_unwatched = (
             newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER_SECONDS
         )
-        kept = decide.with_current_keys(store.findings_of(newest), survey.current_keys)
+        stored = decide.with_current_keys(store.findings_of(newest), collector.current_keys)
         findings = decide.merge_findings(
-            kept, survey.seen, now, unread=survey.unread, at_once=is_unwatched and not rest
+            stored, collector.seen, now, unread=collector.unread, at_once=is_unwatched and not min_interval
         )
         if any(decide.is_digest_due(each, now) for each in findings.values()):
             findings = decide.mark_reported(findings, now, _deliver_digest(findings, now))
-        # A stuck digest is not sent again, because its job is safely stored, and every copy would arrive.
+        # If a digest's job is stuck in its queue, raise an error but don't send the digest again. The job is
+        # safely stored, so every copy would arrive once the queue runs.
         if queues := decide.queues_with_stuck_digests(findings):
             raise DigestWaits(
                 f"ALERT has put a digest into the queue {', '.join(queues)}, whose jobs don't run now. "
@@ -126,7 +130,10 @@ def _poll_once(rest: float, after_drain: bool, shared: SharedConnection | None) 
 
 @contextmanager
 def _hold_connections(shared: SharedConnection | None) -> Iterator[None]:
-    """Hold connections only within the block. The project's function may take long, and may need one."""
+    """Use database connections within the block, and give them up at its end.
+
+    No connection is kept while the project's ALERT function runs, which may take long and need one itself.
+    """
     try:
         with nullcontext() if shared is None else shared.turn(urgent=True):
             yield
@@ -135,11 +142,11 @@ def _hold_connections(shared: SharedConnection | None) -> Iterator[None]:
 
 
 def _take_turn(
-    rows: dict[str, Alert], rest: float, shared: SharedConnection | None
+    rows: dict[str, Alert], min_interval: float, shared: SharedConnection | None
 ) -> dict[str, Exception] | None:
-    """Take the turn in each database, and put each database's row into ``rows``, by alias.
+    """Take the lock for polling in each database, and put each database's alert row into ``rows``, by alias.
 
-    Return the errors of the databases that failed, or None if another process has the turn.
+    Return the errors of the databases that failed, or None if another process has the lock or just polled.
     This also sets timeouts on this thread's connections.
     """
     errors: dict[str, Exception] = {}
@@ -149,7 +156,7 @@ def _take_turn(
                 if shared is None or using != shared.using:
                     route_of(using)
                     configure_worker_connection(using, lease=2 * ALERT_STATEMENT_TIMEOUT_SECONDS)
-                row = store.take_turn(using=using, rest=0.0 if rows else rest)
+                row = store.take_turn(using=using, rest=0.0 if rows else min_interval)
         except (DatabaseError, InterfaceError) as error:
             errors[using] = error
             continue
@@ -164,7 +171,7 @@ def _take_turn(
 def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
     version = max(row.version for row in rows.values()) + 1
     for using, row in rows.items():
-        # Errors are harmless: the turn expires, and if no database stores the findings, the digest repeats.
+        # Ignore errors: the lock expires by itself, and unsaved findings at worst cause a repeated digest.
         with suppress(DatabaseError, InterfaceError):
             if findings is not None:
                 store.save_findings(row, findings, version=version, using=using)
@@ -172,7 +179,7 @@ def _end_turn(rows: dict[str, Alert], findings: Findings | None) -> None:
 
 
 def _deliver_digest(findings: Findings, now: float) -> list[str]:
-    """Call the project's function, and return the queues of the jobs that it has enqueued."""
+    """Call the project's ALERT function with a digest; return the queues in which it has enqueued jobs."""
     digest = digest_of(findings, now, overview=admin_url(conf.usual_database()))
     function = import_string(conf.value("ALERT"))
     call = async_to_sync(function) if iscoroutinefunction(function) else function

@@ -1,4 +1,4 @@
-"""Keeps Django's ``AdminEmailHandler`` from mailing log records about a job's end. Others still get them."""
+"""Keeps Django's ``AdminEmailHandler`` from mailing each failed job. Other log handlers are not affected."""
 
 import logging
 
@@ -27,7 +27,7 @@ def install_filters() -> None:
 def _mark_unmailed(record: logging.LogRecord) -> bool:
     """Mark a record about a job's end, and make every ``AdminEmailHandler`` skip marked records.
 
-    The handlers are looked up each time, because projects add them late, as in Celery's signals.
+    The handlers are looked up on each call, because a project may add one after startup, as Celery apps do.
     """
     if record.levelno >= logging.WARNING and conf.value("ALERT") and _is_about_job_end(record):
         vars(record)["_backwave_unmailed"] = True  # mark the record, as a handler may run in another thread
@@ -43,7 +43,10 @@ def _mark_unmailed(record: logging.LogRecord) -> bool:
 
 
 def _is_about_job_end(record: logging.LogRecord) -> bool:
-    """Whether a record is about a BackWave job's end. Other backends' tasks are in no digest."""
+    """Whether a log record is about the end of a BackWave job.
+
+    Tasks of other backends don't count: no digest covers them, so their error mails must still be sent.
+    """
     if record.name in _BACKWAVE_LOGGERS:
         return str(record.msg).startswith(_JOB_END_ACTIONS)
     return reporting_attempt.get() or (

@@ -20,9 +20,11 @@ class RequeueResult(Enum):
     NOT_REQUEUEABLE = "not requeueable"  # the job is unfinished or has succeeded: nothing was changed
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
     SUPERSEDED = "superseded"  # a later enqueue has made a new job for its work: nothing was changed
-    # Only in the admin, whose user may not have noticed that the job was discarded: nothing was changed.
+    # Nothing was changed, because the job was discarded. Only the admin refuses this, as its user may not
+    # have noticed the discard.
     DISCARDED = "discarded"
-    # Only in the admin, or for a cancelled child. The job's key has a newer job: nothing was changed.
+    # Nothing was changed, because the job's key has a newer job. Only the admin refuses this, and a requeue
+    # that would restore the job as a cancelled child.
     OUTDATED = "outdated"
 
 
@@ -40,7 +42,7 @@ class RunAgainResult(Enum):
     NO_KEY = "no key"  # the job has no key, and therefore no generations: nothing was changed
     KEY_BUSY = "key busy"  # a generation of its key is unfinished: nothing was changed
     KEY_TAKEN = "key taken"  # its key now belongs to jobs of another name: nothing was changed
-    PARENT_GONE = "parent gone"  # no longer returned, but programs and pickles of 0.5 may name it
+    PARENT_GONE = "parent gone"  # never returned now; kept because code and pickles from 0.5 may name it
 
 
 class RunAgain(NamedTuple):

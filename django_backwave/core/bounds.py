@@ -25,18 +25,19 @@ MAX_PRIORITY = 100
 #: The highest attempt number. A job that has reached it is never claimed again, as the column would overflow.
 LAST_ATTEMPT = 2**31 - 1
 
-#: The largest value of a place's ``fence`` and a limit's ``takes``. Only a manual edit can reach it, and the
-#: counter then starts over.
+#: The maximum of the 64-bit counters ``Place.fence`` and ``Limit.takes``. Only a manual edit of the row can
+#: reach it, and the counter then starts over instead of overflowing.
 MAX_COUNTER = 2**63 - 1
 
 #: The largest number that the column of failures holds.
 MAX_FAILURES = 2**31 - 1
 
-#: The bounds for a lease, a timeout, the time until a job expires, and the time for which its key is taken.
+#: The allowed range, in seconds, of a job's lease, timeout, ``expires`` and ``unique_for``.
 MIN_SECONDS = 1
 MAX_SECONDS = 10**9
 
-#: If the database's clock goes back by at most this much, no row is corrected, and jobs just wait longer.
+#: If the database's clock goes back by at most this much, stored timestamps are not corrected. Jobs then
+#: just wait a few seconds longer.
 CLOCK_TOLERANCE_SECONDS = 5.0
 
 MAX_TAGS = 50  # per enqueue, and per attempt
@@ -54,7 +55,7 @@ KEPT_ATTEMPTS = 100
 MAX_PARENTS = 10_000  # per job
 MAX_PAIRS = 100_000  # pairs of parent and child that one call may write
 
-#: A lane's name consists of a limit's name and a tenant's name.
+#: The maximum lengths of the two parts of a lane's name, which is "limit/tenant".
 LIMIT_LENGTH = 140
 TENANT_LENGTH = 100
 
@@ -69,5 +70,5 @@ MAX_LIMITS = 10
 #: How long a handler may keep running after its attempt has ended, before monitoring reports it.
 LATE_HANDLER_SECONDS = 60.0
 
-#: Even a busy worker checks the head of its queue again within this time.
+#: A busy worker's claims may skip the head of a queue, but start there again at least this often.
 HEAD_RECHECK_SECONDS = 15.0

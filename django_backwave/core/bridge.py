@@ -8,13 +8,14 @@ from uuid import UUID
 #: The queues of the package's own jobs.
 OUTBOX, MESSAGES, INBOX = QUEUES = "outbox", "messages", "inbox"
 
-#: The names of those jobs. Each broker queue has its own job name, which starts with ``RECEIVE``.
+#: The names of the built-in jobs for the outbox and RabbitMQ. Incoming messages get one job name per broker
+#: queue, which starts with ``RECEIVE``.
 DELIVER = "django_backwave.outbox.deliver"
 PUBLISH = "django_backwave.amqp.publish"
 FLUSH = "django_backwave.amqp.flush"
 RECEIVE = "django_backwave.amqp.receive:"
 
-#: The prefix of the key of a sequence's flush job. The sequence's name follows.
+#: The job that publishes a sequence's messages has a key made of this prefix and the sequence's name.
 SEQUENCE = "sequence:"
 
 #: The maximum length of a sequence's name, and of the name of a broker queue that has a handler.
@@ -25,7 +26,7 @@ JSON = "application/json"
 #: The job header that stores the properties of a received message that don't fit into the job's argument.
 PROPERTIES = "backwave-properties"
 
-#: The tracing headers. Only these are copied between a job and a message; other headers are the project's.
+#: The tracing headers, which are copied between a job and a message. No other header is copied.
 TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
 
 
@@ -73,14 +74,15 @@ def trace_headers_in(headers: Mapping[str, Any]) -> dict[str, str]:
 
 
 def received_id(source: str, message_id: str) -> UUID:
-    """Return the id under which a received message is recorded. NUL is a safe separator: no source has it."""
+    """Return the id of the row that records a received message, as a hash of its source and message id."""
+    # NUL is a safe separator, because no source contains it.
     digest = blake2b(f"{source}\0{message_id}".encode(errors="surrogatepass"), digest_size=16).digest()
     return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
 
 
 def tried_marker_id(received: UUID) -> UUID:
     """Return the id of the row that records that a consumer has tried a redelivered message."""
-    return received_id("", received.hex)  # no real source is empty
+    return received_id("", received.hex)  # no real source is empty, so this id can't collide with a message's
 
 
 def snooze_seconds(attempt: int, *, longest: float, jitter: float) -> float:

@@ -9,14 +9,14 @@ TAG = "celery"
 #: The name of the job that sends the task of an entry of ``beat_schedule``.
 BEAT_JOB = "backwave.celery_beat"
 
-#: The Celery option and the tag key with which a beat task carries the id of the job that sent it.
+#: A task sent by ``beat_schedule`` carries the id of the job that sent it, in this Celery option and job tag.
 SENDER_OPTION, SENDER_TAG = "backwave_sender", "celery-beat"
 
 #: The header that passes the sending job's id on to the task's retries, as "SENDER_ID/TASK_ID".
 SENDER_HEADER = "backwave_sent_by"
 
-#: The error class of an attempt that ended with ``retry()``. Workers of 0.3.0 count retries by it, so the
-#: class of the task's own exception is stored in the message: "[path] text".
+#: The error class stored for an attempt that ended with Celery's ``retry()``. It can't change, because
+#: workers of 0.3.0 count retries by it. The real exception's class goes into the message: "[path] text".
 RETRY = "django_backwave.contrib.celery.history.TaskRetry"
 
 
@@ -26,6 +26,9 @@ def retry_message(text: str, path: str) -> str:
 
 
 def error_path(class_path: str, message: str) -> str:
-    """Return the error class to display. ``store/reads/failures.py`` has the same rule in SQL."""
+    """Return an attempt's error class for display: for a Celery retry, the class that caused the retry.
+
+    ``store/reads/failures.py`` has the same rule in SQL.
+    """
     path, bracket, _ = message.partition("]")
     return path[1:] if class_path == RETRY and bracket and path.startswith("[") else class_path

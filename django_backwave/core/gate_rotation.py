@@ -18,30 +18,30 @@ from typing import NamedTuple
 
 from django_backwave.core.limits import Gate, fencing_number_at
 
-#: How long a queue has the gate before another queue may ask for the turn.
+#: After a queue has taken the turn at a shared limit, other queues wait this long before they request it.
 ASK_AFTER_SECONDS = 0.25
 
 #: The shortest and the longest time, in seconds, between two claims of a queue that waits for its turn.
 SHORTEST_POLL = 0.025
 LONGEST_POLL = 0.5
 
-#: The longest time for which a start is reserved, unless the queue asks again.
+#: The longest time for which a limit keeps a start reserved for a waiting queue, unless it asks again.
 MAX_RESERVED_SECONDS = 10.0
 
-#: Fractions of the time that a queue has waited.
-POLL_SHARE = 0.1  # the time until the queue's next claim
-DELAY_SHARE = 0.125  # how much later than planned that claim may come and still ask for the turn
-RESERVED_SHARE = 0.5  # how long a start is reserved
+#: These three times are fractions of how long a queue has been waiting for a limit that other queues fill.
+POLL_SHARE = 0.1  # the pause until the waiting queue's next claim
+DELAY_SHARE = 0.125  # how late that claim may be and still request a reserved start
+RESERVED_SHARE = 0.5  # how long the limit keeps a start reserved for the queue
 
-#: A place stays reserved while its job waits at another gate, but only for this many seconds of each hour,
-#: because the job that holds the other gate may hang.
+#: A job with several limits may keep capacity reserved at one limit while it waits for another. That capacity
+#: is idle, and the other limit's job may hang, so this is allowed for only this many seconds per hour.
 MAX_IDLE_SECONDS = 600.0
 
 _MICROS_PER_SECOND = 1_000_000
 
 
 class Turn(NamedTuple):
-    """The turn columns of a limit's row. ``models/limit.py`` describes them."""
+    """The columns of a limit's row that say which queue filled the limit last, or has reserved a start."""
 
     turn: str | None
     turn_since: int | None
@@ -49,14 +49,14 @@ class Turn(NamedTuple):
 
 
 class TurnTaker:
-    """Takes turns on behalf of one limit's lanes in one queue, in one worker."""
+    """Decides when one worker's queue takes or requests the turn at a limit that other queues also use."""
 
     def __init__(self, name: str, *, asks_for_turns: bool) -> None:
-        """``name``: "limit/queue", as the column ``turn`` stores it."""
+        """Start without a turn. ``name`` is "limit/queue", the form that the column ``Limit.turn`` stores."""
         self._name, self._asks_for_turns = name, asks_for_turns
         self._waits_since: float | None = None
         self._planned_at: float | None = None  # when the next claim is planned
-        self.again_in = math.inf  # seconds from the last claim until then
+        self.again_in = math.inf  # seconds from the last claim until the next one should be made
 
     def apply_reservations(self, gates: Iterable[Gate]) -> None:
         """Reserve one start at each gate at which another queue has asked for the turn."""
@@ -66,9 +66,10 @@ class TurnTaker:
             )
 
     def turns_taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
-        """Yield the turns to write for planned starts that use a reserved start or fill a shared gate.
+        """Yield the gates at which the planned ``starts`` take the turn, with the values to write there.
 
-        A queue that has a gate to itself writes its turn only once.
+        A queue takes the turn by using the start that was reserved for it, or by filling a shared gate. If
+        the row already names this queue and no start is reserved, there is nothing to write.
         """
         for gate, count in starts.items():
             if gate.row.turn == self._name:
@@ -80,13 +81,16 @@ class TurnTaker:
                 yield gate, Turn(self._name, fencing_number_at(gate.at))
 
     def turns_to_request(self, routes: Collection[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
-        """Return the turns to ask for, if only other queues hold up a lane, and set ``again_in``."""
-        wanted = self._contested_gates(routes) if self._asks_for_turns else []
-        shut = [gate for gate in wanted if not gate.room(1)]
+        """Return the reservations to write at the gates where other queues keep this queue's jobs waiting.
+
+        This also sets ``again_in``, the seconds until this queue should claim again.
+        """
+        contested = self._contested_gates(routes) if self._asks_for_turns else []
+        shut = [gate for gate in contested if not gate.room(1)]
         planned_at, self._planned_at = self._planned_at, None
         if not shut:
-            # A worker that has just written its turn may lose the race for the start. Claim again soon, to
-            # see who has won.
+            # No other queue blocks this one now. But if a turn has just changed, another worker may win the
+            # race for the start, so claim again soon to find out.
             is_new = any(
                 _seconds_since_turn(gate) < 2 * ASK_AFTER_SECONDS for gates in routes for gate in gates
             )
@@ -98,14 +102,15 @@ class TurnTaker:
         waited = min(now - self._waits_since + ASK_AFTER_SECONDS, *map(_seconds_since_turn, shut))
         self.again_in = min(max(SHORTEST_POLL, ASK_AFTER_SECONDS - waited, POLL_SHARE * waited), LONGEST_POLL)
         self._planned_at = now + self.again_in
-        keep = min(RESERVED_SHARE * waited, MAX_RESERVED_SECONDS)
+        reserve_for = min(RESERVED_SHARE * waited, MAX_RESERVED_SECONDS)
         may_ask = (
             waited >= ASK_AFTER_SECONDS
-            # A worker that claims later than planned had no free slot, and would leave a reserved place idle.
+            # Ask only if this claim is on time. A late claim means that the worker had no free slot, so it
+            # would leave a reserved start unused.
             and planned_at is not None
             and now - planned_at <= DELAY_SHARE * waited
             # Ask at all gates or at none. Otherwise two queues could each hold a gate that the other needs.
-            and all(not gate.kept and gate.opens_in <= keep / 2 for gate in wanted)
+            and all(not gate.kept and gate.opens_in <= reserve_for / 2 for gate in contested)
         )
         if not may_ask:
             return []
@@ -115,15 +120,15 @@ class TurnTaker:
                 Turn(
                     self._name,
                     gate.row.turn_since,
-                    fencing_number_at(gate.at) + int(keep * _MICROS_PER_SECOND),
+                    fencing_number_at(gate.at) + int(reserve_for * _MICROS_PER_SECOND),
                 ),
             )
-            for gate in (wanted if (now - self._waits_since) % 3600 < MAX_IDLE_SECONDS else shut)
-            if not keep / 2 < _reserved_seconds_left(gate) <= MAX_RESERVED_SECONDS
+            for gate in (contested if (now - self._waits_since) % 3600 < MAX_IDLE_SECONDS else shut)
+            if not reserve_for / 2 < _reserved_seconds_left(gate) <= MAX_RESERVED_SECONDS
         ]
 
     def _contested_gates(self, routes: Iterable[Sequence[Gate]]) -> list[Gate]:
-        """Return the contested gates of the first lane that could start a job if it had the turn at them."""
+        """Find the first lane that only other queues hold up; return the gates that it shares with them."""
         for gates in routes:
             shut = [gate for gate in gates if not gate.room(1)]
             if shut and all(map(self._is_contested, shut)):
@@ -137,7 +142,10 @@ class TurnTaker:
 
 
 def _seconds_since_turn(gate: Gate) -> float:
-    """Return the seconds since the turn last changed. A clock that was set back must not stop turns."""
+    """Return the seconds since a queue last took the turn at this gate.
+
+    The result is never negative, so that turns keep changing even if the clock was set back.
+    """
     return abs(fencing_number_at(gate.at) - (gate.row.turn_since or 0)) / _MICROS_PER_SECOND
 
 

@@ -14,7 +14,8 @@ def encode_json(value: Any) -> str:
 
 def decode_json(text: str) -> Any:
     """Decode JSON text. Raises ValueError if it is not JSON."""
-    # ``encode_json`` writes no outer whitespace, so skip the search for it.
+    # ``raw_decode`` is faster, but allows no surrounding whitespace. ``encode_json`` writes none, and any
+    # other text falls back to ``json.loads``.
     try:
         value, end = _decoder.raw_decode(text)
         whole = end == len(text)

@@ -10,15 +10,16 @@ from uuid import UUID
 
 _DAY = timedelta(days=1)
 
-#: If the clock has gone back by more than this, a key ignores the timestamps written while it was ahead.
+#: If a key's stored timestamps are more than this far in the future, the clock was wrong when they were
+#: written, and they are ignored.
 LARGE_CLOCK_REWIND = timedelta(hours=1)
 
-#: A local time that daylight saving time skips is at most this long after the clock change.
+#: Daylight saving time skips at most this much local time.
 _LONGEST_JUMP = timedelta(hours=2)
 
 
 class OnConflict(StrEnum):
-    """What an enqueue does if the key's window is not over."""
+    """What an enqueue does if its key is still taken, that is, within the key's ``unique_for`` time."""
 
     RETURN = "return"  # return the existing generation unchanged
     NEW_GENERATION = "new_generation"  # create another generation, if the existing one has finished
@@ -32,15 +33,15 @@ class Window(StrEnum):
     FOREVER = "forever"
     UNLESS_FAILED = "unless_failed"  # forever, unless the newest generation has ended without a success
     UNFINISHED = "unfinished"  # until no generation is unfinished
-    PENDING = "pending"  # until the newest has started
+    PENDING = "pending"  # until the key's newest job has started
 
 
-#: The windows that never end once a generation has succeeded.
+#: The ``unique_for`` values under which a key stays taken forever once one of its jobs has succeeded.
 PERMANENT_WINDOWS = (Window.FOREVER, Window.UNLESS_FAILED)
 
 
 class GenerationStage(Enum):
-    """How far a generation has progressed."""
+    """How far the job of one generation of a key has progressed."""
 
     PENDING = "pending"  # the job waits, and has never started
     STARTED = "started"  # the job has started and is unfinished; a claim counts as a start
@@ -52,11 +53,12 @@ class OutboxCall(NamedTuple):
 
     at: datetime  # when the enqueue was called, by the outbox's clock
     id: UUID  # orders the calls that have the same timestamp
-    here: datetime  # the same moment by the clock of the jobs' database
-    until: datetime  # no earlier enqueue can arrive after this
+    here: datetime  # the same moment as ``at``, by the clock of the jobs' database
+    until: datetime  # after this time, no enqueue that was called earlier can still arrive
 
 
-#: For each part of a key's owner, the alias to which the routers write its row, or None if they don't say.
+#: For each model instance that a key is made of, the database alias that Django's routers choose for writing
+#: it, or None if they choose none.
 type WriteAliases = tuple[str | None, ...]
 
 
@@ -83,7 +85,7 @@ class Intent(NamedTuple):
     drops_expiry: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the fields that every release has."""
+        """Pickle only the first four fields, so that older releases can load the pickle."""
         return Intent, self[:4]
 
 
@@ -110,10 +112,10 @@ class Admission(Enum):
     NEW = "new"
     RETURN = "return"
     REPLACE = "replace"
-    DUPLICATE = "duplicate"  # refused: there is a generation
-    BUSY = "busy"  # refused: there is a generation that is unfinished
+    DUPLICATE = "duplicate"  # refused: the key already has a job
+    BUSY = "busy"  # refused: the key has an unfinished job
     TAKEN = "taken"  # refused: the key belongs to another job name
-    UNLATCHED = "unlatched"  # refused: the generation does not wait for the parents given
+    UNLATCHED = "unlatched"  # refused: the key's existing job does not wait for the parents in ``after``
 
 
 def decide_admission(intent: Intent, current: CurrentGeneration | None) -> Admission:
@@ -137,7 +139,7 @@ def decide_admission(intent: Intent, current: CurrentGeneration | None) -> Admis
 
 
 def is_window_over(intent: Intent, current: CurrentGeneration) -> bool:
-    """Whether the key's window has ended by the time of this enqueue."""
+    """Whether the key's ``unique_for`` time has ended, so that this enqueue may create a new job."""
     match window := intent.window:
         case Window.FOREVER:
             return False
@@ -147,24 +149,28 @@ def is_window_over(intent: Intent, current: CurrentGeneration) -> bool:
             return not current.is_unfinished
         case Window.PENDING:
             return current.newest is not GenerationStage.PENDING
-    if intent.occurrence and current.occurrence:  # compare occurrences, as workers may enqueue either late
+    # For a schedule, compare the planned times of the two runs, because either may be enqueued late.
+    if intent.occurrence and current.occurrence:
         return _is_window_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
 
 
 def rewound_window_start(enqueued_at: datetime, window: float, now: datetime) -> datetime:
-    """Return the corrected start of a window whose generation has an enqueue time in the future.
+    """Return when a key's ``unique_for`` time starts, if the clock has gone back since ``enqueued_at``.
 
-    The true age is unknown, so the window restarts now, and no duplicate gets through. But if the clock was
-    ahead by more than ``LARGE_CLOCK_REWIND`` plus the window, the window counts as over, so that no new work
-    is lost.
+    The job's true age is unknown, so that time restarts now, and no duplicate gets through. But if the clock
+    was ahead by more than ``LARGE_CLOCK_REWIND`` plus ``window`` seconds, the time counts as over, so that no
+    new work is lost.
     """
     is_far = (enqueued_at - now - LARGE_CLOCK_REWIND).total_seconds() > window
     return now - LARGE_CLOCK_REWIND - timedelta(seconds=window) if is_far else now
 
 
 def _is_window_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
-    """Whether a window fits between two occurrences. A window of days allows for an hour skipped by DST."""
+    """Whether two occurrences of a schedule are at least ``window`` apart.
+
+    If ``window`` is a day or longer, an hour that daylight saving time has skipped counts as elapsed.
+    """
     before = (earlier - _LONGEST_JUMP).astimezone(later.tzinfo)
     skipped = (later.utcoffset() or timedelta()) - (before.utcoffset() or timedelta())
     if window >= _DAY and skipped > timedelta():

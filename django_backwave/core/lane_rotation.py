@@ -13,10 +13,12 @@ from django_backwave.core.work import Claimed
 #: The most lanes that one claim reads.
 MAX_LANES_PER_CLAIM = 1000
 
-#: About this many lanes per second are read before their gates are due to open, as an operator may open them.
+#: A worker with many blocked lanes rereads about this many of them per second, even before their limits are
+#: due to allow a start. An operator may have raised or reopened a limit meanwhile.
 REREADS_PER_SECOND = 100
 
-#: A start that takes this long gives its lane a position hint, so that later starts skip the rows it read.
+#: If starting a lane's job takes this long, the worker remembers that job's position in the lane. Later
+#: starts continue from there, instead of reading the same dead index entries again.
 SLOW_START_SECONDS = 0.02
 
 
@@ -30,13 +32,13 @@ class LaneRotation:
     def __init__(
         self, random: Callable[[], float], monotonic: Callable[[], float], *, long_rests: bool
     ) -> None:
-        """``long_rests``: lanes may rest beyond a round."""
+        """Start empty. With ``long_rests``, a blocked lane may be skipped for longer than one round."""
         self._random, self._monotonic, self._long_rests = random, monotonic, long_rests
         self._awake = OrderedDict[str, None]()
         self._resting = set[str]()
         self._for_the_round = list[str]()
-        self._for_longer = list[tuple[float, str]]()  # a heap, by the end of the rest
-        self._opens_at = math.inf  # when the first of the lanes in ``_for_the_round`` opens
+        self._for_longer = list[tuple[float, str]]()  # a heap of (time until which to skip the lane, lane)
+        self._opens_at = math.inf  # the earliest time at which a lane skipped in this round may start a job
         self.in_round = False
 
     def __len__(self) -> int:
@@ -44,12 +46,12 @@ class LaneRotation:
 
     @property
     def awake_count(self) -> int:
-        """The number of lanes that are not resting."""
+        """The number of lanes that claims currently read, which excludes those skipped as blocked."""
         return len(self._awake)
 
     @property
     def opens_in(self) -> float:
-        """Seconds until a resting lane should be read again."""
+        """Seconds until the first lane that is skipped as blocked should be read again."""
         at = min([self._opens_at, *(end for end, _ in self._for_longer[:1])])
         return max(0.0, at - self._monotonic())
 
@@ -59,7 +61,11 @@ class LaneRotation:
         self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
 
     def next_lanes(self, slots: int) -> list[str]:
-        """Return the next lanes to read: a few at the start of a round, and many if those had few jobs."""
+        """Return the lanes that the next claim reads.
+
+        The first claim for the free ``slots`` reads two lanes per slot. If slots stay free, the following
+        claims read up to ``MAX_LANES_PER_CLAIM``.
+        """
         if self.in_round:
             return list(islice(self._awake, MAX_LANES_PER_CLAIM))
         self._wake_rested_lanes()
@@ -78,7 +84,10 @@ class LaneRotation:
         self._awake.move_to_end(lane)
 
     def rest(self, lane: str, opens_in: float = 0.0) -> None:
-        """Leave a lane out of this round. Among many lanes it rests longer, up to ``opens_in`` seconds."""
+        """Skip a blocked lane in the remaining claims for the currently free slots.
+
+        If there are very many lanes, the lane is skipped for longer, up to ``opens_in`` seconds.
+        """
         if lane not in self._awake:
             return
         del self._awake[lane]
@@ -96,21 +105,21 @@ class LaneRotation:
 
 
 class LaneHints:
-    """Position hints for lanes in which a start was slow. ``core/driver/watermarks.py`` explains why."""
+    """Remembers where to continue reading in slow lanes. ``core/driver/watermarks.py`` explains the need."""
 
     def __init__(self) -> None:
-        self._hints = dict[str, tuple[QueuePosition, float]]()  # each with the time at which it expires
+        self._hints = dict[str, tuple[QueuePosition, float]]()  # lane -> (position, time when it expires)
 
     def expire(self, now: float) -> None:
-        """Drop the expired hints: a hint hides any job that has since appeared before its position."""
+        """Forget expired positions, so that jobs that have since appeared before a position are found."""
         self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
 
     def positions_for(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
-        """Return the position of each given lane that has a hint."""
+        """Return the remembered position of each of these lanes that has one."""
         return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
 
     def record_start(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
-        """Move a lane's hint past a job that has started, or create a hint if the start was slow."""
+        """Remember a started job's position, if the start was slow or the lane already has a position."""
         if lane in self._hints or took >= SLOW_START_SECONDS:
             if lane in self._hints:
                 end = self._hints[lane][1]
@@ -119,5 +128,5 @@ class LaneHints:
             self._hints[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
 
     def drop(self, lane: str) -> bool:
-        """Drop a lane's hint, and return whether it had one."""
+        """Forget a lane's remembered position, and return whether there was one."""
         return self._hints.pop(lane, None) is not None

@@ -19,11 +19,12 @@ class IfFailed(StrEnum):
     RUN_ANYWAY = "run_anyway"
 
 
-#: Replaces ``if_failed`` when a child is requeued before its failed parent. Only a success opens such a
-#: latch and no end cancels its child, so the order of requeues does not matter.
+#: The ``if_failed`` value of a child that was requeued while its parent is still failed. The child waits for
+#: the parent's success and is not cancelled again, so parent and child can be requeued in either order.
 HOLD = "hold"
 
-#: The ``if_failed`` that marks a pair as two generations of a key: see ``store/latches/generation_order.py``.
+#: The ``if_failed`` value of a latch that only makes a key's newer job run after its older job.
+#: See ``store/latches/generation_order.py``.
 ORDER = "order"
 
 #: The values of ``Job.latching``.
@@ -33,7 +34,7 @@ MUST_UNBLOCK = 2  # the job has ended, and some of its children's latches may st
 #: The prefix of the cause of a child that was cancelled by its parent's end.
 AFTER_CAUSE = "after "
 
-#: ``Latch.ended_as`` of a latch that an operator has opened.
+#: The value of ``Latch.ended_as`` if an operator has let the child run without waiting for the parent.
 BY_HAND = -1
 
 
@@ -45,7 +46,7 @@ class Side(StrEnum):
 
 
 class Parent(NamedTuple):
-    """A job to wait for. If the job has been pruned, its key's row still records how it ended."""
+    """A job that another job waits for. ``queue`` and ``key`` help to find its outcome if it was pruned."""
 
     id: UUID
     queue: str | None = None
@@ -53,7 +54,7 @@ class Parent(NamedTuple):
 
 
 class ParentInShard(Parent):
-    """A parent whose shard is known from its result or handle. Only the enqueue uses the shard."""
+    """A parent together with the alias of its shard, taken from its result or handle, for the enqueue."""
 
     database: str
 
@@ -80,12 +81,12 @@ def other_shard_message(name: str, parent_id: UUID, there: str, here: str) -> st
     )
 
 
-#: A parent's id, with ``ended_as`` and ``fresh`` of its new latches.
+#: The values for new latches to one parent: the columns ``parent_id``, ``ended_as`` and ``fresh``.
 type NewLatch = tuple[UUID, int | None, bool | None]
 
 
 def opens_latch(if_failed: str, state: int) -> bool:
-    """Whether a parent in this state opens its child's latch."""
+    """Whether a child with this ``if_failed`` option may stop waiting for a parent in this state."""
     return state == SUCCEEDED or (if_failed == IfFailed.RUN_ANYWAY and state in TERMINAL)
 
 

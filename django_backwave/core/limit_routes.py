@@ -14,7 +14,7 @@ from typing import NamedTuple
 from django_backwave.core.limits import lane_of, limit_of, tenant_of
 from django_backwave.core.work import Claimed
 
-#: The gates that a job must pass: for each of the job's limits, its lane under that limit.
+#: The limits that a job must pass before it starts, as one "limit/tenant" lane name for each limit.
 type Route = tuple[str, ...]
 
 
@@ -28,7 +28,7 @@ class JobLimits(NamedTuple):
 
 
 class LimitRoutes:
-    """Looks up routes in the limits that one worker's code declares."""
+    """Looks up each job's *route*: the limits, with their tenants, that this worker's code gives the job."""
 
     def __init__(self, by_job: Mapping[str, JobLimits]) -> None:
         self._by_job = by_job
@@ -41,7 +41,7 @@ class LimitRoutes:
         return name in self._by_job
 
     def usual_route(self, lane: str) -> Route | None:
-        """Return the route of the jobs that this code puts into a lane; None if it puts none there."""
+        """Return the limits that a lane's jobs normally must pass; None if this code puts no job there."""
         tenant = tenant_of(lane)
         for limits in self._by_limit.get(limit_of(lane), ()):
             if limits.each is None or can_format_tenant(limits.each, tenant):
@@ -49,7 +49,7 @@ class LimitRoutes:
         return None
 
     def route_for_name(self, name: str, lane: str) -> Route:
-        """Return the route of a job with this name, assuming that it belongs to the lane's tenant.
+        """Return the limits that a job with this name must pass, assuming that it has the lane's tenant.
 
         If this code gives the name no limit, the job must still pass the limits of its lane.
         """
@@ -58,7 +58,7 @@ class LimitRoutes:
         return self.usual_route(lane) or (lane,)
 
     def route_for_job(self, job: Claimed) -> Route:
-        """Return the route of a job, with the tenant derived from the job's arguments."""
+        """Return the limits that a claimed job must pass, with the tenant derived from its arguments."""
         limits, lane = self._by_job.get(job.name), job.lane or ""
         return self.route_for_name(job.name, limits.lane(job.payload) if limits and limits.each else lane)
 
@@ -68,12 +68,12 @@ class LimitRoutes:
         return limits.lane(payload) if limits else lane or ""
 
     def has_other_tenants(self, name: str, lane: str) -> bool:
-        """Whether the job's ``each`` can't yield this lane's tenant, so that the lane may mix tenants."""
+        """Whether a lane may hold jobs of several tenants, as this job's ``each`` can't yield its name."""
         limits = self._by_job.get(name)
         return bool(limits and limits.each and not can_format_tenant(limits.each, tenant_of(lane)))
 
     def may_close_limit(self, name: str) -> bool:
-        """Whether a job's ``SlowDown`` closes its first limit."""
+        """Whether a job with this name has a real limit, which it can close by raising ``SlowDown``."""
         return name in self._by_job and not self._by_job[name].turns_only
 
 

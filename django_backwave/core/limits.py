@@ -19,9 +19,9 @@ from uuid import UUID
 from django_backwave.core.bounds import MAX_COUNTER
 
 
-def lane_of(limit: str, who: str = "") -> str:
+def lane_of(limit: str, tenant: str = "") -> str:
     """Return the lane of a tenant, or the only lane of a limit."""
-    return f"{limit}/{who}"
+    return f"{limit}/{tenant}"
 
 
 def limit_of(lane: str) -> str:
@@ -57,7 +57,10 @@ class LimitNumbers(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Starts per second, low enough that no period exceeds ``starts`` even with a burst. 0: no pace."""
+        """The sustained starts per second, or 0 without a rate limit.
+
+        It is low enough that even with a burst, no period of ``per`` seconds has more than ``starts``.
+        """
         return (self.starts - self.burst + 1) / self.per if self.starts and self.per else 0.0
 
 
@@ -92,17 +95,20 @@ class LimitRow(NamedTuple):
 
     @property
     def next_takes(self) -> int:
-        """The value of ``takes`` after one more write. That column is the version number of ``spent``."""
+        """The next value of ``takes``, a version number that detects concurrent writes of ``spent``."""
         return self.takes % MAX_COUNTER + 1
 
     def apply_overrides(self, numbers: LimitNumbers) -> LimitNumbers:
-        """Return ``numbers`` with an operator's overrides from this row. ``at_once=0`` is not overridden."""
+        """Return ``numbers`` with this row's operator overrides applied. An ``at_once`` of 0 stays 0."""
         at_once = numbers.at_once if self.set_at_once is None or numbers.at_once == 0 else self.set_at_once
         return LimitNumbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
 
 
 class PlaceRow(NamedTuple):
-    """A place's row. The place is ``held`` while its attempt is RUNNING, so it needs no explicit release."""
+    """The row of a *place*, one of the ``at_once`` units of a limit's concurrency.
+
+    The place is ``held`` while the attempt that took it is RUNNING, so it needs no explicit release.
+    """
 
     gate: str
     number: int
@@ -116,9 +122,9 @@ class PlaceRow(NamedTuple):
 
 
 class Gate:
-    """The state of one gate at the time ``at``.
+    """The state of one limit, or of one tenant under it, at the time ``at``. It decides how many jobs start.
 
-    The pace is a leaky bucket: each start raises ``level`` by one, and ``level`` falls at ``rate``.
+    The rate limit is a leaky bucket: each start raises ``level`` by one, and ``level`` falls at ``rate``.
     """
 
     def __init__(
@@ -131,7 +137,10 @@ class Gate:
         shared: bool = True,
         has_row: bool = True,
     ) -> None:
-        """``shared``: the gate applies to all tenants. ``has_row``: ``row`` exists in the database."""
+        """Compute the current usage from the rows.
+
+        ``shared``: the gate applies to all tenants. ``has_row``: ``row`` exists in the database.
+        """
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
         self.rate, self.least_fence = numbers.rate, fencing_number_at(at)
@@ -142,17 +151,17 @@ class Gate:
         self.level = 0.0
         if rate := self.rate:
             left = min(row.spent, numbers.burst) - (at - row.spent_at).total_seconds() * rate
-            # When the gate reopens after a ``SlowDown``, one job starts, and the others follow at the pace.
+            # After a ``SlowDown`` has ended, allow no burst: one job starts, and then ``rate`` applies.
             self.level = max(0.0, left, numbers.burst - 1 + self.closed_for * rate)
 
     @property
     def name(self) -> str:
-        """The limit or the tenant whose numbers an operator would have to change."""
+        """The name for messages: the limit's if all tenants share this gate, otherwise "limit/tenant"."""
         return limit_of(self.row.key) if self.shared else self.row.key
 
     @property
     def opens_in(self) -> float:
-        """Seconds until the gate is no longer closed and its pace allows a start."""
+        """Seconds until both the rate limit and any ``SlowDown`` pause allow another start."""
         rate = self.rate
         return max(0.0, self.closed_for, (self.level + 1 - self.numbers.burst) / rate if rate else 0.0)
 
@@ -165,12 +174,15 @@ class Gate:
         return 0 if self.closed_for > 0 else max(0, most)
 
     def count_start(self) -> None:
-        """Count a job that has just started against the places and the pace."""
+        """Count a job that has just started against the concurrency limit and the rate limit."""
         self.held += 1
         self.level += 1
 
     def free_places(self, wanted: int) -> tuple[list[PlaceRow], list[PlaceRow]]:
-        """Return the free places, and new ones to insert. Two spare ones make workers collide less often."""
+        """Return the unused place rows for ``wanted`` jobs: those that exist, and new ones to insert.
+
+        Two spare rows are added if the limit allows, so that workers rarely pick the same row.
+        """
         allowed, known = self.numbers.at_once or 0, {place.number for place in self.places}
         free = [place for place in self.places if not place.held and place.number < allowed]
         numbers = islice(
@@ -187,7 +199,7 @@ class LimitSnapshot(NamedTuple):
     places: Sequence[PlaceRow]
 
     def gates(self, lanes: Iterable[str], *, paced: bool = True) -> dict[str, Gate]:
-        """Return the gate of each lane whose limit has a row."""
+        """Return the ``Gate`` of each lane whose limit has a row. ``paced=False`` ignores rate limits."""
         places, gates, found = defaultdict[str, list[PlaceRow]](list), dict[str, Gate](), {}
         for place in self.places:
             places[place.gate].append(place)
@@ -216,13 +228,13 @@ def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Contai
 
     The lanes in ``once`` get at most one slot.
     """
-    room = {gate: gate.room(slots) for lane_gates in gates.values() for gate in lane_gates}
+    starts_left = {gate: gate.room(slots) for lane_gates in gates.values() for gate in lane_gates}
     waiting, turns = deque(gates), list[str]()
     while waiting and len(turns) < slots:
         lane = waiting.popleft()
-        if all(room[gate] for gate in gates[lane]):
+        if all(starts_left[gate] for gate in gates[lane]):
             for gate in gates[lane]:
-                room[gate] -= 1
+                starts_left[gate] -= 1
             turns.append(lane)
             if lane not in once:
                 waiting.append(lane)
@@ -230,17 +242,17 @@ def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Contai
 
 
 class Grant(NamedTuple):
-    """Permission to start one job of a lane, valid only if its places and paces are unchanged since read."""
+    """Permission to start one job of a lane, valid only while the rows that it was based on are unchanged."""
 
     lane: str
     gates: Sequence[Gate]
     places: Sequence[PlaceRow]
-    paces: Sequence[Gate]  # the gates that count this start
-    fencing_number: int | None  # given to the job and written to all its places; None without places
+    paces: Sequence[Gate]  # the gates with a rate limit, which must count this start
+    fencing_number: int | None  # for the job and its place rows; None if no limit has ``at_once``
 
     @classmethod
     def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
-        """Return a grant for these places, with a fencing number above all their earlier ones."""
+        """Return a permit that takes these places, with a fencing number higher than any they had before."""
         above = [place.fence + 1 for place in places if place.fence < MAX_COUNTER]
         fence = max([gates[0].least_fence, *above]) if places else None
         return cls(lane, gates, places, [gate for gate in gates if gate.rate], fence)

@@ -1,4 +1,4 @@
-"""The answers to "was this job enqueued?": from an error, a receipt and ``resolve()``."""
+"""Constants and enums for finding out whether an enqueue was committed, as ``resolve()`` does."""
 
 import hashlib
 from enum import StrEnum
@@ -6,19 +6,21 @@ from enum import StrEnum
 #: How long a prepared enqueue may be carried out, unless it has its own deadline.
 DEFAULT_DEADLINE_SECONDS = 300.0
 
-#: Seconds for which an operation is remembered after its deadline.
+#: Seconds for which a prepared enqueue's ``Operation`` row is kept after its deadline.
 REMEMBER_SECONDS = 24 * 3600.0
 
-#: The cause of the row that keeps an enqueue from being applied too late.
+#: When ``resolve()`` finds that an enqueue was not applied, it inserts a placeholder job with this cause. The
+#: placeholder occupies the job's id, so the enqueue can't be applied later.
 RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"
 
-#: The digests of the operation rows left behind when a job with ``keep``, or its outbox delivery, is pruned.
+#: A pruned job with ``keep``, and its pruned outbox delivery, each leave an ``Operation`` row as proof of
+#: their success. These are the values of that row's ``digest``.
 SUCCEEDED_AND_PRUNED = "succeeded"
 DELIVERED = "delivered"
 
 
 def prune_digest(queue: str = "") -> str:
-    """Return the digest of the operation that records an early prune of one queue, or of all queues."""
+    """Return the ``Operation.digest`` that marks a queue (empty: all queues) as pruned ahead of schedule."""
     return hashlib.sha256(f"prune {queue}".encode()).hexdigest()
 
 

@@ -53,7 +53,7 @@ class Backoff:
 
     @classmethod
     def of_row(cls, base: float, cap: float, jitter: float) -> Backoff:
-        """Return a row's backoff. Clamp invalid numbers, so that an edited row can't stop a worker."""
+        """Build a backoff from a job's columns. Invalid numbers are clamped, so they can't stop a worker."""
         return cls(
             base=_clamped(base, MAX_SECONDS), cap=_clamped(cap, MAX_SECONDS), jitter=_clamped(jitter, 1)
         )
@@ -76,8 +76,8 @@ def seconds_in_range(value: object, *, least: float = 0.0, below: float = 1e300)
     return float(seconds)
 
 
-def delay_seconds(word: str, delay: float | timedelta) -> float:
-    """Return the delay that a handler requests, in seconds. ``word`` names the request in error messages.
+def delay_seconds(caller_name: str, delay: float | timedelta) -> float:
+    """Return the delay that a handler requests, in seconds. ``caller_name`` is for error messages.
 
     Raises TypeError if it is neither a number nor a timedelta, and ValueError if it is out of range.
     """
@@ -85,8 +85,10 @@ def delay_seconds(word: str, delay: float | timedelta) -> float:
     if seconds is not None:
         return seconds
     if isinstance(delay, bool) or not isinstance(delay, int | float | timedelta):
-        raise TypeError(f"{word} takes seconds or a timedelta, got {delay!r}.")
-    raise ValueError(f"{word} takes at least {SHORTEST_DELAY:g} second and less than 10**9, got {delay!r}.")
+        raise TypeError(f"{caller_name} takes seconds or a timedelta, got {delay!r}.")
+    raise ValueError(
+        f"{caller_name} takes at least {SHORTEST_DELAY:g} second and less than 10**9, got {delay!r}."
+    )
 
 
 def _clamped(value: float, most: float) -> float:

@@ -24,13 +24,14 @@ class Report(NamedTuple):
     sent_before: bool = False  # an earlier settle of this report got no answer, so it may have been applied
     settled: bool = False  # already written, in the handler's own transaction
     tags: tuple[tuple[str, str], ...] = ()  # pairs of key and value to write with the outcome
-    progress: str | None = None  # JSON text that no heartbeat has written yet
+    progress: str | None = None  # the handler's latest progress as JSON, if no heartbeat has written it yet
     took: float | None = None  # seconds for which the attempt held its slot; None: no slot, or not measured
-    passed_over: bool = False  # an earlier settle skipped the job: locked, or given children since the claim
+    # An earlier settle skipped this report, because the job's row was locked or the job had got new children.
+    passed_over: bool = False
 
     @property
     def withdrawn(self) -> bool:
-        """Whether the job is handed back before the worker even looked up its handler."""
+        """Whether the job returns to its queue untouched: the worker never even looked up its handler."""
         return self.took is None and self.started_after is None and isinstance(self.outcome, Released)
 
     @property
@@ -55,13 +56,13 @@ class SettleVerdict(Enum):
     APPLIED = "applied"
     #: The job is written as CANCELLED instead, because somebody had requested its cancel.
     CANCELLED = "cancelled"
-    #: Nothing was left to write: the handler's atomic commit got no answer, but had recorded the success.
+    #: The atomic job's own commit had already recorded the success, although its reply was lost.
     LANDED = "landed"
     #: The database rejected the outcome's data, so a failed attempt is written instead.
     REFUSED = "refused"
     #: Nothing is written, and nothing ever will be: the attempt no longer holds the lease.
     STALE = "stale"
-    #: Nothing is written yet: the job's row is locked, or it got children since the claim. Try again.
+    #: Nothing is written yet, so try again: the job's row is locked, or new jobs wait for it since the claim.
     LOCKED = "locked"
 
 
@@ -103,7 +104,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """The queues with ready jobs, each with the seconds until its earliest is due (0: due now).
+    """A scan has returned. ``due`` maps each queue with ready jobs to the seconds until one is due (0: now).
 
     ``sent_at``: the time just before the scan was sent. Other commands may have delayed the sending.
     """
@@ -115,19 +116,19 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True)
 class ClaimAnswered:
-    """A claim has returned. The store's ``ClaimResult`` has the details."""
+    """The database has answered a claim, with these jobs and the other values of its ``ClaimResult``."""
 
     now: float
     command: Claim
     jobs: Sequence[Claimed]
     sent_at: float  # the time just before the claim was sent, from which its leases count
-    start_after: tuple[QueuePosition, ...] = ()  # up to here, the queue has only jobs with paused names
-    not_run: int = 0  # how many further jobs had expired or were moved to their lanes
-    skipped: int = 0  # how many further jobs were due, but can't be prefetched and found no free slot
-    queues_with_lanes: frozenset[str] = frozenset()  # the queues in which jobs went to their lanes
-    needs_release: bool = False  # the worker holds leases that are not in ``jobs``, and must hand them back
-    more: bool = False  # from lanes only: the next claim may find a job immediately
-    again_in: float = math.inf  # from lanes only: seconds until a limit may let a job start
+    start_after: tuple[QueuePosition, ...] = ()  # all jobs before these positions have paused names
+    not_run: int = 0  # how many due jobs the claim cancelled as expired, or moved to a limit's lanes
+    skipped: int = 0  # how many due jobs stayed in the queue: they can't be prefetched, and no slot was free
+    queues_with_lanes: frozenset[str] = frozenset()  # the queues in which the claim moved jobs to lanes
+    needs_release: bool = False  # the claim also leased jobs that are not in ``jobs``, and must be released
+    more: bool = False  # for a claim from lanes: another claim may find a job immediately
+    again_in: float = math.inf  # for a claim from lanes: seconds until a limit may let a job start
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +204,7 @@ class TimeoutChanged:
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceDone:
-    """A sweep, a prune or a ``ReleaseUnknown`` has finished. ``more``: it left work undone."""
+    """A ``MaintenanceTask`` or ``ReleaseUnknown`` command has finished. ``more``: it left work undone."""
 
     now: float
     command: MaintenanceTask | ReleaseUnknown
@@ -220,7 +221,7 @@ class CommandFailed:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseBack:
-    """A thread that had failed has reached the database again, so the wait after an error can end."""
+    """The database is reachable again after an error, so the driver can end its backoff early."""
 
     now: float
 
@@ -229,7 +230,7 @@ class DatabaseBack:
 class Woken:
     """A hint that a queue (None: any queue) has a due job. The hint only saves waiting for the next scan.
 
-    ``lane``: where the job waits under a limit. ``more``: other jobs may follow without a hint.
+    ``lane``: the job's lane, if it has a limit. ``more``: other jobs may follow without a hint.
     """
 
     now: float
@@ -249,7 +250,7 @@ class Paused:
 
 @dataclass(frozen=True, slots=True)
 class UnableToRun:
-    """All job names that this worker can't run for now, because it gets no runner. Other workers may."""
+    """Lists the job names that this worker must skip for now, because it can't start a runner for them."""
 
     now: float
     names: frozenset[str]
@@ -257,7 +258,7 @@ class UnableToRun:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """The worker should stop: claim no more jobs, wait for running ones, and hand back the rest.
+    """The worker should stop: claim no more jobs, wait for running ones, and release the unstarted ones.
 
     ``patient``: wait for the running jobs without the shutdown timeout, as at ``max_jobs``.
     """
@@ -300,15 +301,15 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Claim up to ``limit`` due jobs of a queue, or of its lanes if ``is_lanes_name(queue)``."""
+    """Claim up to ``limit`` due jobs of a queue. If ``has_lanes_prefix(queue)``, take them from its lanes."""
 
     queue: str
     limit: int
     slots: int  # the worker's free slots, which cap the number of jobs that can't be prefetched
     skip_names: tuple[str, ...] = ()  # the paused job names, plus the names in ``unable``
-    start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
+    start_after: tuple[QueuePosition, ...] = ()  # where earlier claims stopped; at most one per priority
     more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
-    unable: frozenset[str] = frozenset()  # for lanes only: the names that this worker alone skips
+    unable: frozenset[str] = frozenset()  # for a claim from lanes: job names that this worker can't run now
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +328,7 @@ class MaintenanceTask:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseUnknown:
-    """Hand back every job leased to this worker, except for the ``known`` attempts."""
+    """Return every job leased to this worker to its queue, except for the ``known`` attempts."""
 
     known: frozenset[AttemptKey]
 
@@ -357,7 +358,7 @@ class StopHandler:
 
 @dataclass(frozen=True, slots=True)
 class ExtendLease:
-    """Move the end of a lease, as its running handler sees it, to ``lease_ends``."""
+    """Tell a running handler's context that its lease now lasts until ``lease_ends``."""
 
     key: AttemptKey
     lease_ends: float
@@ -365,7 +366,7 @@ class ExtendLease:
 
 @dataclass(frozen=True, slots=True)
 class ReportOverdue:
-    """Announce that the driver has made this report for a handler that did not stop at its timeout.
+    """Announce that a handler did not stop at its timeout, and that ``report`` records it as timed out.
 
     The handler still runs and keeps its slot. Its own report will be dropped.
     """
@@ -375,7 +376,7 @@ class ReportOverdue:
 
 @dataclass(frozen=True, slots=True)
 class ReportStuck:
-    """Announce that the worker stops with a failure, because overdue handlers hold too many of its slots."""
+    """Announce that the worker stops with an error, because too many handlers have ignored their timeout."""
 
     overdue: int
 

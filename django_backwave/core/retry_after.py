@@ -18,7 +18,8 @@ MAX_WAIT_SECONDS = 24 * 3600.0
 #: Numbers this large are Unix times: as a delay in seconds, this would be 31 years.
 _MIN_UNIX_TIME = 10**9
 
-#: No quota period is longer than a month, so a larger number is most likely in milliseconds.
+#: A number of seconds above this is implausible, because services reset their quotas at least monthly. Such a
+#: number is probably in milliseconds, so the wait is cut to ``MAX_WAIT_SECONDS``.
 _MONTH = 31 * MAX_WAIT_SECONDS
 
 _UNITS = {

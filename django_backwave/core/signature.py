@@ -20,7 +20,7 @@ class _Default:
 
 _DEFAULT = _Default()
 
-#: A name that no parameter has.
+#: Stands for an arbitrary extra keyword argument. It has a space, so no real parameter can have this name.
 _UNUSED_NAME = "another name"
 
 
@@ -83,8 +83,8 @@ def _parameters_from_ast(arguments: ast.arguments) -> Iterator[Parameter]:
 def _representative_calls(before: Signature, after: Signature) -> Iterator[tuple[int, set[str]]]:
     """Yield calls that represent all calls that fit ``before``, as (positional count, keyword names).
 
-    For each positional count, these are the call with the fewest keywords and the call with the most. If any
-    call lacks an argument, so does the first, and if any call has a surplus argument, so does the second.
+    For each number of positional arguments, it is enough to try two calls. The call with the fewest keywords
+    reveals any missing argument, and the call with the most keywords reveals any unexpected argument.
     """
     further = any(each.kind is Parameter.VAR_POSITIONAL for each in before.parameters.values())
     longest = (
@@ -102,16 +102,16 @@ def _representative_calls(before: Signature, after: Signature) -> Iterator[tuple
 
 
 def _extra_keyword_names(before: Signature, after: Signature) -> set[str]:
-    """Return the keyword names that ``**kwargs`` of ``before`` may have taken, and that may matter now."""
+    """Return keywords that old calls may have passed through ``**kwargs``, and that could break ``after``."""
     if not any(each.kind is Parameter.VAR_KEYWORD for each in before.parameters.values()):
         return set()
     own = {each.name for each in before.parameters.values() if each.kind in _BY_NAME}
     return (set(after.parameters) | {_UNUSED_NAME}) - own
 
 
-def _binding_error(signature: Signature, number: int, names: set[str]) -> str | None:
+def _binding_error(signature: Signature, positional_count: int, keywords: set[str]) -> str | None:
     try:
-        signature.bind(*[None] * number, **dict.fromkeys(sorted(names)))
+        signature.bind(*[None] * positional_count, **dict.fromkeys(sorted(keywords)))
     except TypeError as error:
         return str(error)
     return None

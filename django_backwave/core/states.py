@@ -35,7 +35,7 @@ TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETT
 PENDING = frozenset({JobState.WAITING, JobState.READY})
 UNFINISHED = PENDING | {JobState.RUNNING}
 
-#: The states of dead letters. Such jobs trigger a reaction, and can be discarded.
+#: The states of dead letters. A job that enters one enqueues its follow-up job (its *reaction*), if any.
 GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 #: The terminal states from which a job can be requeued.
@@ -71,7 +71,7 @@ class AttemptOutcome(StrEnum):
     SNOOZED = "snoozed"
     TIMED_OUT = "timed_out"
     UNROUTABLE = "unroutable"
-    ABANDONED = "abandoned"  # its lease lapsed; written by the sweep, never by the attempt
+    ABANDONED = "abandoned"  # the lease ran out; written by the sweep, never reported by the job's worker
 
 
 #: Outcomes that count against ``max_attempts`` (G6).

@@ -9,14 +9,15 @@ from typing import Any, Literal, NamedTuple, Self
 
 from django_backwave.core.bounds import MARK_LENGTH
 
-#: The most steps per job, and the total size of their results. Each time a job resumes, it reads them all.
+#: The most steps per job, and the most bytes of all their results. Both are bounded because a job reads all
+#: its recorded steps each time it resumes.
 MAX_STEPS = 1000
 MAX_RESULT_BYTES = 4 * 2**20
 
 #: The most events that may wait for one job to receive them.
 MAX_PENDING_EVENTS = 1000
 
-#: Precedes a step's name in its mark, so that step names can't collide with the names of ``once()``.
+#: Steps and ``context.once()`` share the table ``Mark``. This prefix on step names keeps the two apart.
 PREFIX = "/"
 
 STEP_LENGTH = MARK_LENGTH - len(PREFIX)
@@ -31,7 +32,7 @@ class Kind(StrEnum):
 
 
 class StepRecord(NamedTuple):
-    """A step as stored in its mark. A step that is ``done`` has a ``result`` (JSON text) or an ``error``.
+    """A step as stored in its ``Mark`` row. A ``done`` step has a ``result`` (JSON text) or an ``error``.
 
     ``detail`` may have:
 
@@ -51,7 +52,7 @@ class StepRecord(NamedTuple):
     done: bool = False
     result: str | None = None
     error: str | None = None
-    until: datetime | None = None  # the end of a wait
+    until: datetime | None = None  # when a sleep ends, or a wait for an event times out
     detail: Mapping[str, Any] = MappingProxyType({})
 
     def with_detail(self, **detail: Any) -> Self:
@@ -60,11 +61,14 @@ class StepRecord(NamedTuple):
 
     @property
     def events(self) -> list[str]:
-        """The names of the events that a receive waits for."""
+        """The names of the events that this step waits for, if it is a ``context.receive()``."""
         return list(self.detail.get("events") or [base_name_of(self.name)])
 
     def may_await(self, name: str) -> bool:
-        """Whether this receive waits for the event, or may do so because a deploy has added the name."""
+        """Whether this ``receive()`` step may be waiting for the named event.
+
+        A name that ``steps=`` did not declare when the wait began counts too, as a deploy may have added it.
+        """
         return name in self.events or name not in self.detail.get("words", ())
 
     @property
@@ -93,18 +97,22 @@ class StepInfo:
     error: str | None
 
 
-#: Appended to the kind of a finished step that 0.3 would misread, so that its workers hand the job back.
+#: Appended to the stored kind of a finished step that release 0.3 would misread. Workers of 0.3 don't know
+#: the resulting kind, so they return the job to its queue instead of running it.
 NEWER_FORMAT_SUFFIX = "+"
 
 
 def kind_from_stored(stored: str) -> str:
-    """Return a mark's stored kind without ``NEWER_FORMAT_SUFFIX``."""
+    """Return a step's kind, given the value stored in its row, which may end in ``NEWER_FORMAT_SUFFIX``."""
     return stored.removesuffix(NEWER_FORMAT_SUFFIX)
 
 
-def name_of_class(kind: type) -> str:
-    """Return how a mark names an exception's class. The name survives a move within the top-level package."""
-    return f"{kind.__module__.partition('.')[0]}.{kind.__qualname__}"
+def name_of_class(cls: type) -> str:
+    """Return the name under which a step stores an exception class: "top_level_package.ClassName".
+
+    Submodules are left out, so that the name stays valid if the class moves within its package.
+    """
+    return f"{cls.__module__.partition('.')[0]}.{cls.__qualname__}"
 
 
 def error_class_names(error: BaseException) -> list[str]:
@@ -120,10 +128,13 @@ def error_class_names(error: BaseException) -> list[str]:
 
 
 def without_suffix(name: str) -> str:
-    """Hide a step name's suffix from users who may not see payloads: it is often an address or an id."""
+    """Replace the part of a step's name after the colon with "…", for users who may not see payloads.
+
+    That part often holds private data, such as an email address or an id.
+    """
     return name if name == base_name_of(name) else f"{base_name_of(name)}:…"
 
 
 def base_name_of(name: str) -> str:
-    """Return a step's name without its suffix. ``steps=`` declares this part, and events are named by it."""
+    """Return the part of a step's name before the colon, which is what ``steps=`` and event names use."""
     return name.partition(":")[0]

@@ -11,7 +11,7 @@ from django_backwave.core.celery import error_path
 from django_backwave.core.outcome import Decision, short_class_name
 from django_backwave.core.states import AttemptOutcome
 
-#: The error of an attempt whose lease lapsed.
+#: The error name under which abandoned attempts are counted, since they have no exception.
 ABANDONED = "AttemptAbandoned"
 
 #: The most queues, job names, and errors per job name that get their own rows. The rest count as ``OTHER``.
@@ -20,26 +20,31 @@ MAX_NAMES = 500
 MAX_ERRORS = 100
 OTHER = "(other)"
 
-#: The outcomes for duplicate messages: whether the content equals that of the first message.
+#: The outcomes under which duplicate broker messages are counted: with the same content as the original
+#: message, or with different content.
 SAME = "same"
 DIFFERENT = "different"
 
-#: The bucket for attempts with an unknown run time.
+#: The histogram bucket for attempts whose run time is unknown.
 UNTIMED = -1
 
 
 class Span(IntEnum):
-    """The time that a row covers. Readers add the FRESH rows to those of the span that they want."""
+    """The period that a row of attempt counts covers.
+
+    New counts are written as FRESH rows, and later rolled up into EVER, MINUTE and HOUR. So a reader must add
+    the FRESH rows to the rows of the span that it wants.
+    """
 
     COPIES = -3  # not attempts, but the all-time count of a broker queue's skipped duplicate messages
-    LOCK = -2  # the row that writers lock; it counts nothing
-    FRESH = -1  # a minute that has not been rolled up into the three spans below yet
+    LOCK = -2  # a row that holds no counts; writers lock it to exclude each other
+    FRESH = -1  # a minute's counts that have not been added to the EVER, MINUTE and HOUR rows yet
     EVER = 0
     MINUTE = 1
     HOUR = 60
 
 
-#: The minutes for which rows are kept.
+#: How many minutes the per-minute and the per-hour rows are kept.
 RETENTION_MINUTES = {Span.MINUTE: 3 * 60, Span.HOUR: 30 * 24 * 60}
 
 
@@ -64,16 +69,19 @@ class TallyKey(NamedTuple):
 type Sums = dict[TallyKey, list[float]]
 
 
-def sum_by_key[Key](parts: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[float]]:
+def sum_by_key[Key](pairs: Iterable[tuple[Key, Sequence[float]]]) -> dict[Key, list[float]]:
     """Add up the numbers of equal keys."""
     sums: dict[Key, list[float]] = {}
-    for key, numbers in parts:
+    for key, numbers in pairs:
         sums[key] = [a + b for a, b in zip(sums[key], numbers, strict=True)] if key in sums else [*numbers]
     return sums
 
 
 def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums:
-    """Fold excess names, queues and errors into ``OTHER``. ``known``: those that already have rows."""
+    """Count job names, queues and errors beyond their maximum numbers as ``OTHER``, to bound the table.
+
+    ``known``: the (name, queue, error) of existing rows, which are admitted first.
+    """
     names, queues = {OTHER}, {OTHER}
     errors: defaultdict[str, set[str]] = defaultdict(lambda: {OTHER})
 
@@ -85,23 +93,23 @@ def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums
             error and _admit_or_other(error, errors[name], MAX_ERRORS),
         )
 
-    def renamed(kind: TallyKey) -> TallyKey:
-        name, queue, error = admit(kind.name, kind.queue, kind.error)
-        return TallyKey(kind.minute, name, queue, kind.outcome, error, kind.bucket)
+    def renamed(key: TallyKey) -> TallyKey:
+        name, queue, error = admit(key.name, key.queue, key.error)
+        return TallyKey(key.minute, name, queue, key.outcome, error, key.bucket)
 
     for row in known:
         admit(*row)
-    return sum_by_key((renamed(kind), numbers) for kind, numbers in sums.items())
+    return sum_by_key((renamed(key), numbers) for key, numbers in sums.items())
 
 
-def _admit_or_other(word: str, words: set[str], most: int) -> str:
-    if len(words) <= most:
-        words.add(word)
-    return word if word in words else OTHER
+def _admit_or_other(value: str, admitted: set[str], most: int) -> str:
+    if len(admitted) <= most:
+        admitted.add(value)
+    return value if value in admitted else OTHER
 
 
 def error_class_of(decision: Decision) -> str:
-    """Return the short error class that a decision records; empty unless it is a failure."""
+    """Return the short name of the error class to count for an attempt's outcome; empty without an error."""
     if decision.outcome is AttemptOutcome.ABANDONED:
         return ABANDONED
     error = decision.error

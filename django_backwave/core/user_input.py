@@ -14,12 +14,14 @@ SHORT_ID_LENGTH = 8
 
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a"
 
-#: Zero-width joiners are invisible, but part of the spelling inside a Persian word or an emoji.
+#: Zero-width joiners and non-joiners. Unlike other invisible characters they are kept inside a name, because
+#: they are part of the spelling of Persian words and of emoji.
 _JOINERS = "\u200c\u200d"
 
 _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(?![0-9a-f])")
 
-#: Doesn't match after a colon, because a worker's name in a log line ends like a short id.
+#: Matches a short job id in pasted text, but not after a colon: a worker's name in a log line also ends in a
+#: colon and hex digits.
 _SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID_LENGTH}}}(?![\w:-])")
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
@@ -34,17 +36,17 @@ class TypedName(NamedTuple):
 
 
 def as_plain_string(value: object) -> str:
-    """Return a value as a plain string. ``str()`` and f-strings give a ``(str, Enum)`` member's name."""
+    """Return a value as a plain string. For a ``(str, Enum)`` member, return its value and not its name."""
     return str.__str__(value) if issubclass(type(value), str) else str(value)
 
 
 def read_name(typed: str, known: Collection[str]) -> TypedName:
-    """Clean a name and look it up. A name that is known exactly as typed is not cleaned."""
+    """Look up a name that a user typed. Unless it matches exactly, strip quotes and spaces first."""
     return look_up_exact_name(typed if typed in known else clean_input(typed), known)
 
 
 def look_up_exact_name(text: str, known: Collection[str]) -> TypedName:
-    """Look a name up without cleaning it."""
+    """Look a name up exactly as given. If it is not ``known``, suggest the most similar known name."""
     return TypedName(text, True) if text in known else TypedName(text, False, nearest_name(text, known))
 
 
@@ -81,7 +83,10 @@ def is_plain_queue(name: str) -> bool:
 
 
 def without_comma_lists(queues: Iterable[str]) -> list[str]:
-    """Return a worker's queues for display. ``--queue a,b`` also serves "a,b", which is left out here."""
+    """Return a worker's queues for display, without redundant comma-separated names.
+
+    ``--queue a,b`` serves "a", "b" and a queue literally named "a,b". Only the first two are shown.
+    """
     names = list(queues)
     parts = {name: set(map(clean_input, split_queues(name))) for name in names}
     return [name for name in names if not (parts[name] and parts[name] <= set(names) - {name})]

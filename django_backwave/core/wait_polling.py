@@ -22,10 +22,13 @@ MAX_RETRY_SECONDS = 30.0
 
 
 class PollSchedule:
-    """The poll schedule of one wait. All times are seconds on the waiting process's own clock."""
+    """Times the polls of one caller that waits for a job. Times are seconds on that process's own clock."""
 
     def __init__(self, began: float, timeout: float | None, *, may_listen: bool) -> None:
-        """``timeout``: in seconds, or None for no limit. ``may_listen``: notifications are available."""
+        """Start the schedule at ``began``.
+
+        ``timeout``: in seconds, or None for no limit. ``may_listen``: database notifications are available.
+        """
         self._end = math.inf if timeout is None else began + timeout
         self._listen_at = began + LISTEN_AFTER_SECONDS if may_listen else math.inf
         self._retry, self._pause = FIRST_RETRY_SECONDS, FIRST_POLL_SECONDS

@@ -1,6 +1,6 @@
-"""Stores the findings, and the *turn*: a lock that lets only one process poll at a time.
+"""Stores the findings, and a lock that lets only one process poll for alerts at a time.
 
-Each database has a copy of the single row, so that any database may be down. A process takes the turn in all
+Each database has a copy of the single row, so that any database may be down. A process takes the lock in all
 reachable databases, always in the same order, and reads the copy with the highest ``version``.
 """
 
@@ -13,12 +13,15 @@ from django_backwave.models import Alert
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import insert_new
 
-#: The turn expires after this long, in case its process has died or hangs.
+#: The lock for polling expires after this long, in case its process has died or hangs.
 TURN_SECONDS = 300.0
 
 
 def take_turn(*, using: str, rest: float) -> Alert | None:
-    """Take the turn and return the row; None if another process has it, or polled within ``rest`` seconds."""
+    """Take the lock for polling, and return the alert row.
+
+    Return None if another process has the lock, or has polled within ``rest`` seconds.
+    """
     row, now = Alert.objects.using(using).filter(pk=1), clock.read(using)
     # Compare with ranges, so that a timestamp from a clock that was ahead can't block alerts indefinitely.
     free = row.exclude(
@@ -36,14 +39,14 @@ def findings_of(row: Alert) -> Findings:
 
 
 def save_findings(row: Alert, findings: Findings, *, version: int, using: str) -> None:
-    """Store the findings, unless the turn has gone to another process."""
+    """Store the findings, unless the lock for polling has expired and another process has taken it."""
     _row_while_turn_held(row, using).update(
         findings=json.dumps(findings), version=version, looked_at=row.taken_at
     )
 
 
 def release_turn(row: Alert, *, using: str) -> None:
-    """End the turn."""
+    """Release the lock for polling, unless another process has taken it meanwhile."""
     _row_while_turn_held(row, using).update(taken_at=None)
 
 

@@ -4,22 +4,23 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
-#: Marks a name in the rotation as the lanes of a queue. No queue's name contains this character.
+#: A queue's limited jobs wait in lanes, which take a separate turn in the rotation. Their entry there is the
+#: queue's name with this prefix, a character that no real queue name contains.
 _LANES_PREFIX = "\0"
 
 
 def lanes_name_for(queue: str) -> str:
-    """Return the name that represents a queue's lanes in the rotation."""
+    """Return the rotation entry that stands for a queue's lanes, where its limited jobs wait."""
     return _LANES_PREFIX + queue
 
 
 def is_lanes_name(name: str) -> bool:
-    """Whether a name stands for the lanes of a queue."""
+    """Whether a rotation entry stands for a queue's lanes, and not for the queue's ordinary jobs."""
     return name.startswith(_LANES_PREFIX)
 
 
 def queue_of(name: str) -> str:
-    """Return the queue that a name in the rotation refers to."""
+    """Return the name of the queue that a rotation entry refers to."""
     return name.removeprefix(_LANES_PREFIX)
 
 
@@ -30,7 +31,7 @@ class QueueRotation:
     """
 
     def __init__(self, order: Sequence[str] = ()) -> None:
-        """With an ``order``, a queue's turn comes only while no earlier one has due jobs."""
+        """Start empty. With an ``order``, a queue's turn comes only while no queue before it has due jobs."""
         self._ranks = {queue: rank for rank, queue in enumerate(order)}
         self._turns: OrderedDict[str, None] = OrderedDict()
 
@@ -44,7 +45,7 @@ class QueueRotation:
             self._turns.setdefault(name)
 
     def add_first(self, names: Sequence[str]) -> None:
-        """Add new queues at the front of the rotation, because they have already waited for a scan."""
+        """Add new queues at the front of the rotation: their jobs have already waited for a scan."""
         for name in reversed([name for name in names if name not in self._turns]):
             self._turns[name] = None
             self._turns.move_to_end(name, last=False)
@@ -56,7 +57,7 @@ class QueueRotation:
 
     @property
     def lanes_are_next(self) -> bool:
-        """Whether the next claim is from lanes."""
+        """Whether the next claim takes limited jobs from a queue's lanes, instead of ordinary jobs."""
         return is_lanes_name(next(self._in_order(), ""))
 
     def next(self) -> str:
@@ -66,13 +67,16 @@ class QueueRotation:
         return name
 
     def following_queues(self, count: int) -> tuple[str, ...]:
-        """Return up to ``count`` queues that follow the one from ``next()``, stopping at any lanes entry."""
+        """Return up to ``count`` more queues that can fill up a claim. Call this after ``next_queue()``.
+
+        The list ends before the first entry for lanes, because lanes need a claim of their own.
+        """
         last = next(reversed(self._turns))
         names = (name for name in self._in_order() if name != last)
         return tuple(islice(takewhile(lambda name: not is_lanes_name(name), names), count))
 
     def mark_served(self, names: Iterable[str]) -> None:
-        """Move queues to the end of the rotation, because they had their turn in another queue's claim."""
+        """Move these queues to the end of the rotation, after they have helped to fill up a claim."""
         for name in names:
             if name in self._turns:
                 self._turns.move_to_end(name)

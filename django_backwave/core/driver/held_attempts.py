@@ -28,11 +28,13 @@ class HeldAttempt:
     stopped_for_lease: bool = False
     timeout: float = 0.0
     began_at: float = 0.0
-    alarm_at: float = NEVER  # first the end of the timeout, and then the end of TIMEOUT_GRACE
+    alarm_at: float = NEVER  # when the timeout ends; after that, when TIMEOUT_GRACE ends
     stopped_for_timeout: bool = False
-    failed_alone_at: float = NEVER  # when a settle with only this report first failed
-    blamed_at: float = NEVER  # when the report first failed again after another report had been written
-    suspect: bool = False  # the report has kept failing alone for the length of the lease
+    failed_alone_at: float = NEVER  # when a settle that contained only this attempt's report first failed
+    # When the report first failed although another job's report had been written since ``failed_alone_at``.
+    # That suggests a fault in this job's row, and not an outage.
+    blamed_at: float = NEVER
+    suspect: bool = False  # settles with only this report have kept failing for the length of the lease
 
 
 class HeldAttempts:
@@ -60,15 +62,15 @@ class HeldAttempts:
         return chain(self.running.values(), self.buffered.values(), self.settling.values())
 
     def __contains__(self, key: AttemptKey) -> bool:
-        """Whether an attempt is held, or its code is still running."""
+        """Whether the worker still holds this attempt's lease, or still runs its handler."""
         return key in self.running or key in self.buffered or key in self.settling or key in self.trailing
 
     def get(self, key: AttemptKey) -> HeldAttempt | None:
-        """Return the attempt with this key, in whichever stage it is."""
+        """Return the attempt with this key if it is running, buffered or settling; otherwise None."""
         return self.running.get(key) or self.buffered.get(key) or self.settling.get(key)
 
     def keys(self) -> list[AttemptKey]:
-        """Return the keys of the attempts in all three stages."""
+        """Return the keys of all running, buffered and settling attempts."""
         return [*self.running, *self.buffered, *self.settling]
 
     @property
@@ -78,7 +80,7 @@ class HeldAttempts:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no attempt is held, and only overdue handlers still run."""
+        """Whether the worker has nothing left to run or write, apart from handlers that ignore a timeout."""
         return not (self.running or self.buffered or self.settling or len(self.trailing) > len(self.overdue))
 
     def jobs_with_running_code(self) -> list[Claimed]:
@@ -98,22 +100,25 @@ class HeldAttempts:
         return self.running.pop(key)
 
     def buffer_report(self, held: HeldAttempt, report: Report, write_at: float) -> None:
-        """Move an attempt from ``running`` to ``buffered``, with its report."""
+        """Store a finished attempt's report until it is written, which must happen by ``write_at``."""
         held.report, held.write_at = report, write_at
         self.buffered[held.key] = self.remove_running(held.key)
 
     def mark_trailing(self, key: AttemptKey) -> None:
-        """Stop holding an attempt whose success is recorded, while its handler still runs."""
+        """Stop tracking the lease of an attempt whose success is committed, while its handler still runs."""
         self.trailing[key] = self.remove_running(key).job
 
     def begin_settling(self, batch: Sequence[HeldAttempt]) -> tuple[Report, ...]:
-        """Move a batch from ``buffered`` to ``settling``, and return its reports."""
+        """Mark these attempts as being written to the database, and return their reports."""
         for held in batch:
             self.settling[held.key] = self.buffered.pop(held.key)
         return tuple(held.report for held in batch if held.report is not None)
 
     def return_to_buffer(self, key: AttemptKey, write_at: float, *, in_doubt: bool) -> None:
-        """Move a report back to ``buffered``. ``in_doubt``: its settle failed, but may have committed."""
+        """Keep a report that a settle has not written, to send it again by ``write_at``.
+
+        ``in_doubt``: the settle raised an error, but may have committed. Otherwise it skipped the job.
+        """
         held = self.settling.pop(key)
         held.write_at = write_at
         if (report := held.report) is not None:
@@ -123,12 +128,15 @@ class HeldAttempts:
     # Leases.
 
     def extend_lease(self, held: HeldAttempt, lease_ends: float) -> None:
-        """Move the end of a lease."""
+        """Record the new end of an attempt's lease, after a heartbeat has renewed it."""
         held.lease_ends = lease_ends
         self._none_lapses_before = min(self._none_lapses_before, lease_ends)
 
     def stop_lapsed_handlers(self, now: float) -> list[Command]:
-        """Ask handlers to stop once their lease is over by the worker's clock, even in an outage (G10)."""
+        """Return commands to stop the handlers whose leases have run out by the worker's own clock.
+
+        This needs no database, so handlers are also stopped during an outage (G10).
+        """
         if now < self._none_lapses_before:
             return []  # the usual case, kept cheap: a busy worker makes thousands of steps per second
         over = [
@@ -151,18 +159,18 @@ class HeldAttempts:
     # Timeouts.
 
     def set_alarm(self, key: AttemptKey, timeout: float, now: float) -> None:
-        """Set the alarm of a handler that has a timeout, in seconds."""
+        """Start the clock for a handler that may run for ``timeout`` seconds from ``now``."""
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
     def move_alarm(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
-        """Move the alarm of a handler, unless it has gone off."""
+        """Change a running handler's deadline to ``ends_at``, unless the handler has already timed out."""
         if (held := self.running.get(key)) is not None and not held.stopped_for_timeout:
             self._timed[key] = held
             held.timeout, held.began_at, held.alarm_at = timeout, began_at, ends_at
 
     def update_failure_counts(self, key: AttemptKey, failures: int, max_attempts: int) -> None:
-        """Update the failure counts that the report of an overdue handler would be based on."""
+        """Update a running job's failure counts, which decide whether it is retried after a timeout."""
         if (held := self.running.get(key)) is not None:
             held.job = held.job._replace(failures=failures, max_attempts=max_attempts)
 
@@ -204,5 +212,5 @@ class HeldAttempts:
         self.buffer_report(held, report, now)
         self.trailing[key] = held.job
         self.overdue.add(key)
-        # Whatever the handler does from now on, no lease covers it.
+        # The report ends the attempt, so also tell the handler that it no longer has a lease.
         return [ReportOverdue(report), StopHandler(key, StopReason.LEASE_LOST)]

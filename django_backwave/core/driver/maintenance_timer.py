@@ -1,4 +1,4 @@
-"""When to sweep, to prune, and to hand back the jobs of a claim whose answer was lost."""
+"""Schedules a worker's sweeps and prunes, and the release of jobs from a claim whose reply was lost."""
 
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -29,10 +29,13 @@ LOCKED_RETRY_SECONDS = 0.25
 
 
 class MaintenanceTimer:
-    """Schedules maintenance tasks and ``ReleaseUnknown``. At most one of each is in progress."""
+    """Schedules the maintenance tasks, and the release of jobs that the worker has leased unknowingly.
+
+    A command is not sent again while it is still in progress.
+    """
 
     def __init__(self, now: float, random: Callable[[], float]) -> None:
-        """``random`` draws a number in [0, 1)."""
+        """Schedule the first run of each maintenance task. ``random`` draws a number in [0, 1)."""
         self._random = random
         self._under_way: set[MaintenanceTask] = set()
         self._due = {
@@ -57,7 +60,7 @@ class MaintenanceTimer:
         return [at for task, at in self._due.items() if task not in self._under_way]
 
     def record_done(self, now: float, command: MaintenanceTask | ReleaseUnknown, *, more: bool) -> None:
-        """Record that a command has finished. ``more``: its batch was full, or rows were locked."""
+        """Record that a command has finished. With ``more``, it left work undone and runs again soon."""
         if isinstance(command, MaintenanceTask):
             self._under_way.discard(command)
             if more:
@@ -68,16 +71,17 @@ class MaintenanceTimer:
                 self._release_wanted, self._release_at = True, now + LOCKED_RETRY_SECONDS
 
     def record_failure(self, command: MaintenanceTask | ReleaseUnknown) -> None:
-        """Record a failed command. A task waits for its next due time, and a release is retried."""
+        """Record a failed command. ``ReleaseUnknown`` is retried; a task waits for its next regular run."""
         if isinstance(command, MaintenanceTask):
             self._under_way.discard(command)
         else:
             self.releasing, self._release_wanted = False, True
 
-    # Handing back the jobs of a claim whose reply was lost. This must not overlap another claim.
+    # A claim whose reply was lost may have leased jobs to this worker. ``ReleaseUnknown`` returns these jobs
+    # to their queues. It must not run during another claim, or it would release that claim's jobs too.
 
     def record_unanswered_claim(self, until: float) -> None:
-        """Record a claim that got no answer and may commit up to ``until``, and request a release."""
+        """Record a claim that got no reply but may commit up to ``until``; schedule its jobs' release."""
         self._doubt_until = until
         self._release_wanted = True
 
@@ -86,16 +90,16 @@ class MaintenanceTimer:
         return now < self._doubt_until
 
     def request_release(self) -> None:
-        """Ask for a ``ReleaseUnknown`` as soon as one may be sent."""
+        """Schedule a command that releases the jobs that are leased to this worker without its knowledge."""
         self._release_wanted = True
 
     @property
     def release_pending(self) -> bool:
-        """Whether a release is requested or in progress."""
+        """Whether a ``ReleaseUnknown`` command is scheduled or in progress."""
         return self._release_wanted or self.releasing
 
     def start_due_release(self, now: float, known: Collection[AttemptKey]) -> list[Command]:
-        """Return a ``ReleaseUnknown`` if one is due. It spares the ``known`` attempts."""
+        """Return a list with a ``ReleaseUnknown`` if one is due. The ``known`` attempts keep their leases."""
         if not self._release_wanted or self.releasing or now < self._release_at:
             return []
         self._release_wanted = False

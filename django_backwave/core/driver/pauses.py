@@ -2,7 +2,7 @@
 
 No index finds the first due job whose name is not paused. So each claim searches a bounded number of jobs,
 and the next continues from there. These positions are only hints, because a job may appear before them. They
-are dropped when the paused names change, when jobs are handed back, and a while after a search has ended.
+are dropped when the paused names change, when jobs return to a queue, and a while after a search has ended.
 
 Names that the worker is unable to run count as paused, for this worker alone.
 """
@@ -13,9 +13,9 @@ from django_backwave.core.driver.dispatch import is_lanes_name
 from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, UnableToRun
 from django_backwave.core.work import AttemptKey, Claimed
 
-#: While names are paused, a queue's search restarts at the head after ``RESTART_FACTOR`` times the duration
-#: of the last search, within the two bounds. Otherwise the worker would spend most of its time skipping a
-#: large backlog of paused jobs.
+#: While job names are paused, each claim continues where the last one stopped, so that the worker doesn't
+#: keep rereading a large backlog of paused jobs. After reaching the end of a queue, it waits before searching
+#: from the head again: ``RESTART_FACTOR`` times as long as the search took, within the two bounds below.
 RESTART_FACTOR = 10
 MIN_RESTART_SECONDS = 30.0
 MAX_RESTART_SECONDS = 300.0
@@ -48,7 +48,7 @@ class PauseTracker:
         return before != (self.known, self.queues, names)
 
     def restart_searches(self) -> None:
-        """Search every queue from its head again."""
+        """Forget how far claims have skipped paused jobs, so that they start at each queue's head again."""
         self._positions.clear()
         self._again_at.clear()
 
@@ -91,8 +91,8 @@ class PauseTracker:
         self._positions[command.queue] = event.start_after
         if event.start_after != command.start_after or event.skipped:
             return True
-        rest = RESTART_FACTOR * (event.now - self._began_at[command.queue])
+        delay = RESTART_FACTOR * (event.now - self._began_at[command.queue])
         self._again_at.setdefault(
-            command.queue, event.now + min(max(MIN_RESTART_SECONDS, rest), MAX_RESTART_SECONDS)
+            command.queue, event.now + min(max(MIN_RESTART_SECONDS, delay), MAX_RESTART_SECONDS)
         )
         return False

@@ -2,7 +2,7 @@
 
 A prefetched job need not wait for a claim's round trip, which is most of the time of a short job. But no
 other worker can run the job meanwhile. So the estimate follows the worker's recent run times, falling quickly
-and rising slowly, and a job that has waited too long anyway is handed back.
+and rising slowly, and a job that has waited too long anyway is returned to its queue.
 """
 
 #: Seconds within which a worker should have started the jobs that it prefetches.
@@ -11,15 +11,16 @@ START_WITHIN_SECONDS = 0.1
 #: The most jobs that are prefetched, however quick they are.
 MAX_PREFETCHED = 490
 
-#: Seconds after which prefetched jobs that have not started are handed back.
+#: Seconds after which prefetched jobs that have not started are returned to their queues.
 HAND_BACK_SECONDS = 0.25
 
-#: The weight in the moving average of a run time that is above the average, and of one that is not.
+#: The weight of a new run time in the moving average. A run slower than the average weighs more than a
+#: quicker one, so that prefetching falls quickly and rises slowly.
 SLOWER_RUN_WEIGHT = 0.3
 QUICKER_RUN_WEIGHT = 0.1
 
-#: The average doesn't reflect long jobs that are still running, so only a share of the slots is counted.
-#: That share shrinks after an overestimate, down to ``MIN_SHARE``, and grows after each run.
+#: Long jobs may block slots without showing in the average run time yet, so the estimate counts on only a
+#: share of the slots. The share shrinks if prefetched jobs wait too long, and grows after each finished job.
 SHRINK_FACTOR = 0.5
 MIN_SHARE = 1 / 64
 GROWTH_FACTOR = 1.01
@@ -32,14 +33,14 @@ class PrefetchEstimator:
         self._concurrency = concurrency
         self._mean: float | None = None
         self._share = 1.0  # the share of the slots that no long job seems to hold
-        self._cold_runs_left = (
-            concurrency  # each slot's first run is slower, because it also imports and connects
-        )
+        # Each slot's first job runs slowly, because it also imports modules and connects to the database.
+        self._cold_runs_left = concurrency
 
     def record_run_time(self, seconds: float) -> None:
         """Record how long an attempt has held its slot."""
         self._share = min(1.0, self._share * GROWTH_FACTOR)
-        if self._mean is None or self._cold_runs_left == 0:  # after the cold runs, start the average afresh
+        # Restart the average once each slot has had its slow first job.
+        if self._mean is None or self._cold_runs_left == 0:
             self._mean = seconds
         else:
             self._mean += (seconds - self._mean) * (

@@ -8,14 +8,17 @@ from django_backwave.core.protocol import Scanned
 #: The first wait of an idle worker, in seconds; it doubles up to the poll interval.
 FIRST_WAIT_SECONDS = 0.025
 
-#: Replaces ``FIRST_WAIT_SECONDS`` while the worker claims from a stream, because scans delay those claims.
+#: The first wait, in seconds, while the worker keeps claiming from a queue with steadily arriving jobs. It is
+#: longer than ``FIRST_WAIT_SECONDS``, because each scan delays those claims.
 STREAM_WAIT_SECONDS = 0.1
 
-#: Between scans, a busy worker rests for this multiple of a scan's duration, up to ``MAX_BUSY_REST`` seconds.
+#: A busy worker waits this many times a scan's duration before the next scan, but ``MAX_BUSY_REST`` seconds
+#: at most. That keeps slow scans from taking up most of its time.
 BUSY_REST_FACTOR = 20
 MAX_BUSY_REST = 10.0
 
-#: The same for an idle worker, whose scans are slow while a large enqueue has not committed yet.
+#: An idle worker waits this many times a scan's duration, but ``MAX_IDLE_REST`` seconds at most. Its scans
+#: can be slow while a large enqueue has not committed yet.
 IDLE_REST_FACTOR = 5
 MAX_IDLE_REST = 0.5
 
@@ -33,15 +36,13 @@ class ScanTimer:
         self._random = random
         self._empty_scans = 0  # consecutive scans that found nothing due
         self._last_scan_seconds = math.inf
-        self._notified: set[str] = set()  # notified queues that no claim has emptied since
+        self._notified: set[str] = set()  # queues that got a notification, until a claim finds them empty
         self._stream_claimed_at = -math.inf
         self._no_work_since_scan = False  # the worker has seen no work since the latest scan was sent
-        self.is_up_to_date = (
-            False  # no work since the latest scan, which has been answered: a drain may rely on it
-        )
-        self.trusts_notifications = (
-            False  # the latest work came with a notification whose sender notifies for every job
-        )
+        # True if the latest scan has returned and no work was seen since. Only then may a drain end.
+        self.is_up_to_date = False
+        # True while new jobs come from processes that notify for every job, so frequent scans are needless.
+        self.trusts_notifications = False
         self.scanning = False
         self.next_at = now
 
@@ -63,13 +64,13 @@ class ScanTimer:
         self.is_up_to_date = self._no_work_since_scan
         seconds = {queue: seconds for queue, seconds in event.due.items() if queue not in closed}
         due = [queue for queue in seconds if seconds[queue] <= 0]
-        if due and not busy:  # no notification has announced these jobs
+        if due and not busy:  # these due jobs came without a notification, so keep scanning often
             self.trusts_notifications = False
         self._empty_scans = 0 if due else self._empty_scans + 1
         wait = min(self._poll, FIRST_WAIT_SECONDS * 2.0 ** min(self._empty_scans, 32))
         wait = self._poll if due else wait * (0.75 + 0.5 * self._random())
-        # While an old snapshot is open, scans may be slow, and must not use up most of the worker's time.
-        # A snapshot slows every scan, so use the quicker of the last two: one slow scan only lacked CPU time.
+        # A long-open transaction can make all scans slow, so wait in proportion to a scan's duration. A busy
+        # worker uses the quicker of its last two scans, as a single slow one may just have lacked CPU time.
         took, before = event.now - event.sent_at, self._last_scan_seconds
         self._last_scan_seconds = took
         rest = (
@@ -95,7 +96,7 @@ class ScanTimer:
         )
 
     def record_stream_claim(self, now: float) -> None:
-        """Record that the worker is claiming from a stream."""
+        """Record a claim from a queue with steadily arriving jobs. Scans are less frequent meanwhile."""
         self._stream_claimed_at = now
 
     def record_work_seen(self, now: float, *, busy: bool) -> None:
@@ -108,7 +109,7 @@ class ScanTimer:
             self.scan_soon(now)
 
     def record_notification(self, queue: str) -> None:
-        """Record a notification for a queue whose sender may skip the notifications that would follow."""
+        """Record a notification for a queue in which further jobs may arrive without a notification."""
         self._notified.add(queue)
 
     def record_short_claim(self, queue: str, now: float, *, busy: bool) -> None:

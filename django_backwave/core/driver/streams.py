@@ -11,13 +11,16 @@ from dataclasses import dataclass
 
 from django_backwave.core.protocol import ClaimAnswered
 
-#: This many consecutive jobs make a stream. Up to this number, an enqueuing process notifies for each job.
+#: After this many jobs in quick succession, the worker claims from a queue without waiting for notifications.
+#: An enqueuing process sends a notification for each job only up to this number.
 MIN_STREAM_JOBS = 10
 
-#: Seconds without a job that end a streak: twice the time between the notifications of a stream.
+#: A streak of jobs is over after this many seconds without a job. That is twice the interval at which a
+#: process that enqueues continuously sends notifications.
 STREAK_END_SECONDS = 0.05
 
-#: The bounds of the wait between two claims, in seconds. A notification arrives sooner than a longer wait.
+#: The shortest and the longest wait between two timed claims, in seconds. A longer wait would be pointless,
+#: because the next notification would arrive first.
 MIN_CLAIM_INTERVAL = 0.002
 MAX_CLAIM_INTERVAL = 0.02
 
@@ -32,13 +35,13 @@ class _Streak:
 
 
 class StreamTimer:
-    """Tracks the streak of jobs in each recently notified queue, and when to claim from it next."""
+    """Detects queues in which jobs arrive in quick succession, and decides when to claim from them next."""
 
     def __init__(self) -> None:
         self._streaks: dict[str, _Streak] = {}
 
     def record_notification(self, queue: str, now: float) -> None:
-        """Record a notification for a queue."""
+        """Start watching how quickly jobs arrive in a notified queue. Forget queues that have gone quiet."""
         self._streaks = {
             name: streak
             for name, streak in self._streaks.items()
@@ -47,7 +50,7 @@ class StreamTimer:
         self._streaks.setdefault(queue, _Streak(now))
 
     def record_short_claim(self, event: ClaimAnswered) -> None:
-        """Record a claim that emptied its queues, and time the next one by the gap between their jobs."""
+        """Record a claim that emptied its queues. If jobs arrive steadily, schedule a claim for the next."""
         claimed = Counter(job.queue for job in event.jobs)
         for queue in self._streaks.keys() & {event.command.queue, *event.command.more_queues}:
             streak = self._streaks[queue]
@@ -59,7 +62,7 @@ class StreamTimer:
 
     @property
     def next_at(self) -> float:
-        """When to claim from a stream next."""
+        """The monotonic time of the earliest scheduled claim, or infinity if none is scheduled."""
         return min((streak.claim_at for streak in self._streaks.values()), default=math.inf)
 
     def take_due_queues(self, by: float) -> list[str]:

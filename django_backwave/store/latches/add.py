@@ -42,16 +42,18 @@ from django_backwave.store.latches import find_shard, pin_parents, queries
 #: Maps the id of each job that has a key to the id of the key's row.
 type KeyIds = dict[UUID, UUID]
 
-#: Up to this many latches are inserted together with their parents' flags. More are faster as arrays.
+#: Up to this many latches are inserted in the round trip that marks their parents as BLOCKING. For more, a
+#: separate bulk insert is faster.
 MAX_INLINE_LATCHES = 8
 
 
 def latch_new_jobs(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
-    A parent that can't be locked now gets fresh latches, and a worker's sweep sets its ``latching`` later.
-    Raises InvalidJob for a parent that does not exist, unless it is in ``ended_parents``. Raises Moved in the
-    same case as ``_lock_in_states``. After either exception the caller must roll back.
+    A parent that can't be locked now gets latches with ``fresh`` set. That tells a worker's sweep to mark the
+    parent as having children. Raises InvalidJob for a parent that does not exist, unless it is in
+    ``ended_parents``. Without a ``savepoint``, raises Moved on PostgreSQL if a parent changes state while it
+    is being locked. After either exception the caller must roll back.
     """
     first, child_ids = children[0], [child.id for child in children]
     ended = dict(first.ended_parents)
@@ -60,7 +62,7 @@ def latch_new_jobs(children: Sequence[NewJob], *, savepoint: bool, using: str) -
     locked = _lock_available_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
     if ended or len(locked) < len(states):
         return _latch_to_unlocked_parents(first, child_ids, states, locked, using)
-    # Locked parents can neither end nor be pruned.
+    # All parents are pending and locked, so none can end or be pruned. It is enough to insert shut latches.
     if len(states) * len(children) <= MAX_INLINE_LATCHES:
         pairs = product(states, child_ids)
         latches = [
@@ -79,7 +81,10 @@ def latch_new_jobs(children: Sequence[NewJob], *, savepoint: bool, using: str) -
 def _latch_to_unlocked_parents(
     first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], locked: Collection[UUID], using: str
 ) -> bool:
-    """Finish ``latch_new_jobs`` if some parents are running, have ended, or are locked by others."""
+    """Write the latches if some parents could not be locked; return whether the children must wait.
+
+    Such parents are running, have ended, or are locked by another transaction.
+    """
     _flag_blocking(locked, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _lock_failed_parents([id for id, state in states.items() if state in REQUEUEABLE], using)
@@ -92,7 +97,8 @@ def _latch_to_unlocked_parents(
     get_engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
     pin_parents.pin(given.keys() - locked, using=using)
     failpoint("enqueue: latches written")
-    # A parent that has succeeded since it was read may have been locked by the pruner before it was pinned.
+    # ``protect_from_prune`` comes too late for a parent that has just succeeded and is already locked by the
+    # pruner. So read the parents again, and wait for the pruner to finish with those that have ended.
     fresh = {id for id, _, is_fresh in parents if is_fresh}
     later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
     missed = {id for id, state in later.items() if state == SUCCEEDED}
@@ -110,7 +116,10 @@ def _latch_to_unlocked_parents(
 
 
 def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dict[UUID, int], KeyIds]:
-    """Return the parents' states and key ids. The states keep the given order, and so will the latch ids."""
+    """Return the parents' states, and the ids of their key rows. Raises InvalidJob for a missing parent.
+
+    The states are in the order of ``parents``, so that the latches are inserted in that order too.
+    """
     # An outbox delivery has the id of the job that it delivers, but succeeds before that job runs. So only
     # another delivery may wait for a delivery.
     states, key_ids = _read_states_and_keys(
@@ -168,13 +177,13 @@ def _flag_blocking(ids: Collection[UUID], using: str) -> None:
 
 @compiled.cached_statement
 def _flag_and_insert(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
-    """Set ``latching`` of locked jobs to BLOCKING, and insert ``latches`` in the same round trip."""
+    """Mark locked jobs as having waiting children (BLOCKING), and insert ``latches`` in one round trip."""
     flag = compile_update(queries.jobs_by_id(ids, using).filter(latching=None), latching=BLOCKING)
     return flag.combine_with(compile_insert([Latch(**each) for each in latches], using=using), using=using)
 
 
 def _lock_failed_parents(ids: Collection[UUID], using: str) -> dict[UUID, int]:
-    """Lock failed parents that are about to open a latch, and return their states.
+    """Lock failed parents whose children are about to run anyway, and return the parents' states.
 
     The lock makes a requeue of the parent wait, so that the requeue sees the opened latch. A parent that
     another transaction has locked counts as READY, because that transaction may be a requeue.
@@ -186,7 +195,7 @@ def _lock_failed_parents(ids: Collection[UUID], using: str) -> dict[UUID, int]:
 def _lock_available_parents(
     ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
-    """Lock the unlocked jobs that are in one of the states ``among``, keys first, and return their states.
+    """Lock the jobs in the states ``among`` and their keys, skipping locked rows; return the jobs' states.
 
     A job is skipped unless its key can be locked too. Otherwise the caller's next enqueue or cancel of that
     job could deadlock: the caller would wait for the key, while the key's holder waits for the job.
@@ -208,17 +217,23 @@ def _lock_available_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
 
 
 def _lock_in_states(
-    ids: Collection[UUID], among: Collection[int], how: queries.Locking, using: str, *, savepoint: bool = True
+    ids: Collection[UUID],
+    among: Collection[int],
+    lock_query: queries.Locking,
+    using: str,
+    *,
+    savepoint: bool = True,
 ) -> dict[UUID, int]:
     """Lock the jobs that are in one of the states ``among``, and return their states. Lock no other job.
 
-    PostgreSQL needs a ``savepoint`` to release the lock on another job. Without one, this raises Moved.
+    On PostgreSQL, a job that turns out to be in another state is unlocked by rolling back to a savepoint.
+    With ``savepoint=False`` that is impossible, so this raises Moved and the caller must roll back.
     """
     if ids and not is_postgres(using):
-        return dict(queries.read_states([*ids, UNUSED_ID], among=tuple(among), how=how, using=using))
+        return dict(queries.read_states([*ids, UNUSED_ID], among=tuple(among), how=lock_query, using=using))
     while ids:
         with rollback_if_moved(using, savepoint=savepoint):
-            states = dict(queries.read_states(ids, how=how, using=using))
+            states = dict(queries.read_states(ids, how=lock_query, using=using))
             ids = [id for id, state in states.items() if state in among]
             if len(ids) < len(states):
                 raise Moved
@@ -227,13 +242,18 @@ def _lock_in_states(
 
 
 def set_ended_as(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
-    """Open or shut latches. Update by primary key, because MySQL would wait for other rows that it scans."""
+    """Open these latches by setting ``ended_as``, or shut them if it is None."""
+    # Update by primary key, because MySQL would wait for the locks of other rows that it scans.
     for batch in batched(latches.values_list("pk", flat=True), queries.BATCH_SIZE):
         Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
 
 
 def jobs_not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, using: str) -> set[UUID]:
-    """Return the existing jobs that may run, or have run, before one of these parents has ended."""
+    """Return the jobs that lack a latch to one of these parents, and so may run before that parent.
+
+    For an unfinished job, each parent that has not succeeded counts. For any other job, only unfinished
+    parents count.
+    """
     states = queries.states_by_id((parent.id for parent in parents), using)
     unfinished = {id for id, state in states.items() if state in UNFINISHED}
     unsuccessful = {id for id, state in states.items() if state != SUCCEEDED}
@@ -276,7 +296,8 @@ def relatch_requeued_jobs(job_ids: Collection[UUID], *, using: str) -> None:
             held.add(child)
     for (ended_as, if_failed), pks in changes.items():
         for batch in batched(pks, queries.BATCH_SIZE):
-            # A shut latch is fresh, because the parent may end before this commits and see no waiting child.
+            # The parent may end before this transaction commits, and would not see the child waiting. So
+            # mark each shut latch as ``fresh``, which makes the sweep check its parent.
             latches.filter(pk__in=batch).update(
                 ended_as=ended_as, if_failed=if_failed, fresh=ended_as is None or None
             )
@@ -284,7 +305,7 @@ def relatch_requeued_jobs(job_ids: Collection[UUID], *, using: str) -> None:
 
 
 def children_freed_by_failure(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the pending children whose latch was opened by the failure of one of these parents."""
+    """Return the pending children that stopped waiting because one of these parents failed."""
     latches = _opened_by_failure(parent_ids, using).alias(state=queries.job_column("child_id"))
     return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
 
@@ -307,7 +328,7 @@ def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Lat
 
 
 def convert_holds_to_waits(parent_ids: Collection[UUID], *, using: str) -> None:
-    """Change HOLD latches to WAIT, so that discarding these locked parents cancels the requeued children.
+    """Let the discard of these locked parents cancel their requeued children, by changing HOLD to WAIT.
 
     A locked latch is skipped: it belongs to a child that is being requeued, and that child may keep waiting.
     """
@@ -318,7 +339,10 @@ def convert_holds_to_waits(parent_ids: Collection[UUID], *, using: str) -> None:
 
 
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let locked jobs run without their parents. A replacement still waits for older generations."""
+    """Let locked jobs run without waiting for their parents, as "run now" does.
+
+    A job that replaces an older job of its key still waits for that job.
+    """
     shut = queries.shut_latches(using).filter(child_id__in=job_ids)
     set_ended_as(shut.exclude(queries.is_ordering_latch()), using, ended_as=BY_HAND)
     free = set(job_ids) - set(shut.values_list("child_id", flat=True))

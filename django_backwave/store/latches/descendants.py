@@ -13,12 +13,13 @@ from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.latches import queries
 
-#: A job that a parent's end has cancelled. An operator's cancel, an expiry and a discard write other causes.
+#: Matches jobs that were cancelled because a parent did not succeed. Their cause tells them apart from jobs
+#: that an operator cancelled or discarded, or that expired.
 CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
 
 
 def cancelled_descendants(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the children of these jobs that a parent's end has cancelled, recursively."""
+    """Return all descendants of these jobs that were cancelled because a parent did not succeed."""
     child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
     latches = _latches_needing_success(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
     found, level = set[UUID](), parent_ids

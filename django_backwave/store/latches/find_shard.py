@@ -19,7 +19,10 @@ from django_backwave.store.latches import queries
 
 
 def refuse_parents_in_other_shards(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
-    """Raise InvalidJob if a parent is in another shard, or on its way to one. Skip unreachable shards."""
+    """Raise InvalidJob if a parent is in another shard, or in an outbox that will deliver it to one.
+
+    Unreachable shards are skipped.
+    """
     others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
     for id, there in locate_jobs(parent_ids, others):
         if there != using:
@@ -27,7 +30,10 @@ def refuse_parents_in_other_shards(name: str, parent_ids: Collection[UUID], *, u
 
 
 def locate_jobs(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
-    """Yield each job that these databases hold or deliver, with its shard. Skip unreachable databases."""
+    """Search these databases and their outboxes for jobs; yield each job's id with the alias of its shard.
+
+    Unreachable databases are skipped.
+    """
     for alias in aliases:
         in_transaction = caller_has_transaction(connections[alias])
         try:
@@ -41,7 +47,10 @@ def locate_jobs(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple
 
 
 def _locate_in_database(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
-    """Yield the jobs found in one database, each with its shard. A delivery has the id of its job."""
+    """Yield (id, shard) for the jobs that one database holds, or that its outbox has yet to deliver.
+
+    An outbox delivery has the same id as the job that it delivers.
+    """
     for batch in batched(ids, queries.BATCH_SIZE):
         jobs = Job.objects.using(alias).filter(pk__in=batch)
         yield from ((id, alias) for id in jobs.exclude(name=DELIVER).values_list("pk", flat=True))

@@ -1,7 +1,7 @@
 """Latches that only order two generations of a key, so that a replacement's arguments run last.
 
-To workers of 0.4, such a latch must look like any other with "run_anyway". So it is marked by a second latch
-for the same pair, which has ORDER and is open from the start. The older job doesn't count as a parent.
+Workers of release 0.4 don't know these latches, so each is stored as an ordinary "run_anyway" latch. A second
+latch for the same two jobs, with ORDER and already open, marks it. The older job doesn't count as a parent.
 
 An enqueue only writes these latches, because it must not lock a job that runs. The sweep then cancels an
 older job that waits to be tried again, but only once its replacement is due and has not expired. Until then
@@ -29,19 +29,19 @@ from django_backwave.store.latches import add, queries, unblock
 
 
 def latch_to_older_generations(job: NewJob, older: Sequence[UUID], *, using: str) -> NewJob:
-    """Write the latches of a new job to older generations of its key, and return the job to insert."""
+    """Make a new job wait for the ``older`` jobs of its key, and return the job as it must be inserted."""
     left_out = _jobs_with_steps(older, using) | {parent.id for parent in job.after}
     if not (ids := [pk for pk in older if pk not in left_out]):
         return job
     child = job._replace(after=tuple(map(Parent, ids)), if_failed=IfFailed.RUN_ANYWAY, ended_parents=())
     waits = add.latch_new_jobs([child], savepoint=True, using=using)
-    marks = (Latch(parent_id=pk, child_id=job.id, if_failed=ORDER, ended_as=BY_HAND) for pk in ids)
-    Latch.objects.using(using).bulk_create(marks)
+    markers = (Latch(parent_id=pk, child_id=job.id, if_failed=ORDER, ended_as=BY_HAND) for pk in ids)
+    Latch.objects.using(using).bulk_create(markers)
     return job._replace(state=WAITING, lane=None) if waits else job
 
 
 def make_way_for_replacements(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> bool:
-    """Stop these jobs from blocking their replacements while they wait to resume; return whether any did.
+    """Unblock the replacements of these jobs, which wait for a retry or to resume; return whether any was.
 
     A job with steps continues alongside its replacement. Any other job is cancelled once its replacement is
     due, unless it has children, which would be cancelled too. Locked jobs are left to the next sweep.
@@ -65,7 +65,10 @@ def make_way_for_replacements(job_ids: Collection[UUID], *, using: str, now: dat
 
 
 def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
-    """Return the next due time of a replacement that waits for an older job. No index serves this query."""
+    """Return the next due time of a job that waits for the older job that it replaces.
+
+    No index supports this query, so it can be slow.
+    """
     latches = queries.shut_latches(using).filter(
         queries.is_ordering_latch(), child__state=WAITING, child__due_at__gt=after
     )
@@ -74,8 +77,8 @@ def next_replacement_due(after: datetime, *, using: str) -> datetime | None:
 
 def _jobs_to_make_way(job_ids: Collection[UUID], at: Expression, using: str) -> set[UUID]:
     """Return the jobs that have started, are pending again, and should no longer block their replacement."""
-    marks = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
-    if not (older := set(marks.values_list("parent_id", flat=True))):
+    markers = Latch.objects.using(using).filter(parent_id__in=job_ids, ended_as=BY_HAND, if_failed=ORDER)
+    if not (older := set(markers.values_list("parent_id", flat=True))):
         return set()
     started = queries.jobs_by_id(older, using).filter(state__in=PENDING, attempt__gt=Coalesce("unstarted", 0))
     holding = queries.shut_latches(using).alias(state=queries.job_column("child_id")).filter(state=WAITING)
@@ -84,9 +87,9 @@ def _jobs_to_make_way(job_ids: Collection[UUID], at: Expression, using: str) -> 
         holding.filter(queries.is_ordering_latch()),
         holding.exclude(queries.is_ordering_latch()),
     )
-    runs_beside = Exists(replacements) & Exists(_step_marks(using).filter(job=OuterRef("pk")))
+    may_run_alongside = Exists(replacements) & Exists(_step_marks(using).filter(job=OuterRef("pk")))
     is_superseded = Exists(_due_and_unexpired(replacements, at)) & ~Exists(children)
-    return set(started.filter(runs_beside | is_superseded).values_list("pk", flat=True))
+    return set(started.filter(may_run_alongside | is_superseded).values_list("pk", flat=True))
 
 
 def _due_and_unexpired(latches: QuerySet[Latch], at: Expression) -> QuerySet[Latch]:

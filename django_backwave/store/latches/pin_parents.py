@@ -20,7 +20,10 @@ from django_backwave.store.latches import queries
 
 
 def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
-    """Keep jobs from being deleted until the open transaction, which wrote latches to them, ends."""
+    """Keep the pruner from deleting these parents until the open transaction ends.
+
+    Only PostgreSQL needs a lock for that. On other databases, the uncommitted latches have the same effect.
+    """
     if not (parent_ids and is_postgres(using)):
         return
     table = connections[using].ops.quote_name(Job._meta.db_table)
@@ -30,9 +33,10 @@ def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None
 
 
 def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
-    """Wait for a pruner that locked these ended jobs before their latches were written.
+    """Wait for any pruner that locked these ended parents before the caller wrote latches to them.
 
-    This can't deadlock, because the pruner waits for nobody. Afterwards each job is either gone or pinned.
+    This can't deadlock, because the pruner waits for nobody. Afterwards each parent is either deleted, or
+    safe from pruning until the caller's transaction ends.
     """
     connection = connections[using]
     if is_postgres(using):
@@ -51,7 +55,10 @@ def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
 
 
 def _prunable_parents(states: Mapping[UUID, int], using: str) -> list[UUID]:
-    """Leave out failed jobs that are too new to prune, because MySQL would also wait for an open requeue."""
+    """Return the parents that a pruner may be deleting: the succeeded ones, and failed ones that are old.
+
+    Newer failed jobs are left out, because MySQL would also make the caller wait for their open requeues.
+    """
     found = [id for id, state in states.items() if state == SUCCEEDED]
     for setting, among in (("KEEP_DONE", {CANCELLED}), ("KEEP_DEAD", GIVEN_UP)):
         failed, keep = [id for id, state in states.items() if state in among], conf.seconds_or_none(setting)
@@ -64,9 +71,10 @@ def _prunable_parents(states: Mapping[UUID, int], using: str) -> list[UUID]:
 
 
 def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
-    """Raise a lock timeout if one of these jobs is pinned.
+    """Raise a lock timeout if an uncommitted enqueue has made one of these jobs a parent.
 
-    A delete that waited for the pin instead would go on without seeing the latches that commit meanwhile.
+    The pruner calls this before it deletes. If it waited for that enqueue instead, it would not see the new
+    latches, and would delete a job that a child needs.
     """
     connection = connections[using]
     if is_postgres(using):

@@ -31,7 +31,10 @@ def shut_latches(using: str) -> Readable[Latch]:
 
 
 def is_ordering_latch() -> Exists:
-    """Return the condition that a latch only orders two generations of a key, and has no real parent."""
+    """Return the condition that a latch only makes a key's newer job wait for its older job.
+
+    The older job is not a real parent, so callers usually exclude such latches.
+    """
     pair = Latch.objects.filter(parent_id=OuterRef("parent_id"), child_id=OuterRef("child_id"))
     return Exists(pair.filter(ended_as=BY_HAND, if_failed=ORDER))
 
@@ -47,15 +50,15 @@ def states_by_id(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
 
 
 def state_for_children() -> Case:
-    """Return, for a query of jobs, the state that counts for children: work done by hand is a success."""
+    """Return an expression for a job's state, in which a job discarded as "done by hand" is SUCCEEDED."""
     done = When(state=CANCELLED, cause__startswith=DONE_CAUSE, then=SUCCEEDED)
     return Case(done, default="state", output_field=SmallIntegerField())
 
 
 def with_waiting_children(parents: Any) -> Any:
     """Filter ``parents`` to those with a child that waits for their success, even after a failure."""
-    patient = shut_latches(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
-    holding = patient.alias(state=job_column("child_id")).filter(state=WAITING)
+    needing_success = shut_latches(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
+    holding = needing_success.alias(state=job_column("child_id")).filter(state=WAITING)
     return parents.alias(latch=any_latch_id(holding, "parent_id")).filter(latch__isnull=False)
 
 
@@ -73,15 +76,19 @@ def read_states(
     return compile_select((how(found, using=using) if how else found).values_list("pk", "state"))
 
 
-def any_latch_id(latches: QuerySet[Latch], side: str) -> Any:
-    """Return a subquery for a job query: the id of any latch whose column ``side`` has the job, or NULL.
+def any_latch_id(latches: QuerySet[Latch], id_column: str) -> Any:
+    """Return a subquery for a query of jobs: the id of any of the job's ``latches``, or NULL if it has none.
 
-    Unlike with EXISTS, the planner can't turn this into a join that reads all latches.
+    ``id_column`` is "parent_id" or "child_id". This is used instead of EXISTS, which the planner might turn
+    into a join that reads all latches.
     """
-    own = latches.filter(**{side: OuterRef("pk")})
+    own = latches.filter(**{id_column: OuterRef("pk")})
     return Subquery(own.values("pk")[:1])
 
 
-def job_column(side: str, column: str = "state") -> Any:
-    """Return a subquery for a latch query: a column of the job in ``side``, or NULL if the job is gone."""
-    return Subquery(Job.objects.filter(pk=OuterRef(side)).values(column))
+def job_column(id_column: str, column: str = "state") -> Any:
+    """Return a subquery for a query of latches: a column of the parent or child, or NULL if it is gone.
+
+    ``id_column`` is "parent_id" or "child_id".
+    """
+    return Subquery(Job.objects.filter(pk=OuterRef(id_column)).values(column))

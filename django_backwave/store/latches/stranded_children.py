@@ -27,8 +27,9 @@ from django_backwave.store.latches import queries, unblock
 #: The number of waiting jobs that one statement checks.
 BATCH_SIZE = 5000
 
-# Unlike with EXISTS, the planner can't turn these subqueries into joins that read all latches. A job with no
-# latch is left alone: nothing says that its parents have ended.
+# Selects the waiting jobs outside lanes that have latches, all of them open. A job with no latch at all is
+# left out, because nothing shows that its parents have ended. The query avoids EXISTS, which the planner
+# might turn into joins that read all latches.
 _STRANDED = """
     SELECT id FROM ({jobs}) job
      WHERE CASE WHEN lane IS NOT NULL THEN 0
@@ -38,7 +39,7 @@ _STRANDED = """
 
 
 class IndexPosition(NamedTuple):
-    """The position of a waiting job in the index."""
+    """The position of a job in the database index of waiting jobs, from which a scan continues."""
 
     queue: str
     lane: str | None
@@ -48,7 +49,7 @@ class IndexPosition(NamedTuple):
 
 
 class StrandedChildScan:
-    """One worker's repeating scan of the waiting jobs, in index order, one batch at a time."""
+    """Finds children that still wait although all their parents have ended, a batch of jobs at a time."""
 
     def __init__(self) -> None:
         self._last: IndexPosition | None = None
@@ -60,7 +61,7 @@ class StrandedChildScan:
 
     @quarantining_unreadable
     def step(self, *, using: str, now: datetime | None = None) -> list[UUID]:
-        """Free or cancel the stranded children in the next batch, and return their ids."""
+        """In the next batch, free or cancel the jobs whose parents have all ended; return their ids."""
         found, last = list[UUID](), None
         with force_index("backwave_waiting", using):
             for jobs in _ranges_after(self._last, using):
@@ -72,21 +73,27 @@ class StrandedChildScan:
 
 
 def _ranges_after(last: IndexPosition | None, using: str) -> list[QuerySet[Job]]:
-    """Return the index ranges after a position. A single query with OR would read from the index's start."""
+    """Return querysets that together cover the waiting jobs after ``last``, in the order of their index.
+
+    A single query with OR would read the index from its start.
+    """
     vendor, order = connections[using].vendor, (timestamp_order("due_at"), "id")
     jobs = waiting_jobs(using).order_by("queue", "lane", "-priority", *order)
-    if vendor == "sqlite":  # here the children are in the claim's index
+    if vendor == "sqlite":  # on SQLite, waiting children are in the index that claims use, with another order
         jobs = jobs.order_by("queue", "priority", *order)
     if last is None:
         return [jobs]
     queue, later_queues = jobs.filter(queue=last.queue), jobs.filter(queue__gt=last.queue)
     if vendor == "sqlite":
         later_priorities = queue.filter(priority__gt=last.priority)
-    elif last.lane is not None:  # skip the other lanes: PostgreSQL has the children after them, MySQL before
+    elif last.lane is not None:
+        # Skip the rest of this queue's jobs in lanes. Children have no lane, and PostgreSQL sorts that NULL
+        # last, so they are still to come. MySQL sorts it first, so they have been checked.
         return [later_queues] if vendor == "mysql" else [queue.filter(lane=None), later_queues]
     else:
         queue = queue.filter(lane=None)
-        if vendor == "mysql":  # MariaDB sorts if the order names the lane, and PostgreSQL if it doesn't
+        # To read the index without a sort, MariaDB needs an ORDER BY without the lane; PostgreSQL, with it.
+        if vendor == "mysql":
             queue = queue.order_by("-priority", *order)
         later_priorities = queue.filter(priority__lt=last.priority)
     return [
@@ -117,7 +124,7 @@ def _end_of_batch(jobs: QuerySet[Job], using: str) -> IndexPosition | None:
 
 
 def _free_or_cancel(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
-    """Free or cancel children as their last parent's end should have. Locked ones wait for the next pass."""
+    """Free or cancel children whose parents have all ended, and return their ids. Skip locked children."""
     with write_transaction(using):
         locked = queries.jobs_by_id(list(queries.lock_skipping_locked(child_ids, using)), using).filter(
             queries.WAITS_FOR_OTHER_JOBS
@@ -126,7 +133,7 @@ def _free_or_cancel(child_ids: tuple[UUID, ...], using: str, now: datetime | Non
         shut = queries.any_latch_id(queries.shut_latches(using), "child_id")
         ids = [pk for pk, latch in locked.values_list("pk", shut) if latch is None]
         failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
-        doomed = {
+        to_cancel = {
             child: (parent, JobState(state))
             for child, parent, if_failed, state in failures.values_list(
                 "child_id", "parent_id", "if_failed", "ended_as"
@@ -134,7 +141,7 @@ def _free_or_cancel(child_ids: tuple[UUID, ...], using: str, now: datetime | Non
             if state is not None and not opens_latch(if_failed, state)
         }
         at = clock.current_time(using, now)
-        for (parent, state), children in unblock.group_by_key(doomed.items()).items():
+        for (parent, state), children in unblock.group_by_key(to_cancel.items()).items():
             unblock.cancel_children(children, parent, state, at, using)
-        unblock.free_children(set(ids) - doomed.keys(), at, using)
+        unblock.free_children(set(ids) - to_cancel.keys(), at, using)
     return ids

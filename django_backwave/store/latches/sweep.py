@@ -44,30 +44,33 @@ class Pager:
 
 
 def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the queries for the fresh latches and the flagged parents that a ``LatchSweeper`` checks."""
+    """Return queries for a ``LatchSweeper``'s work: new latches, and jobs with waiting children."""
     jobs = Job.objects.using(using)
     parents = jobs.filter(latching__in=[BLOCKING, MUST_UNBLOCK]).order_by("latching")
     return [_fresh_latches(using).order_by("pk"), parents]
 
 
 def _fresh_latches(using: str) -> Readable[Latch]:
-    return Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean would not use the index
+    # ``fresh=True`` would compile to a bare boolean column, for which the database would not use the index.
+    return Latch.objects.using(using).filter(fresh__in=[True])
 
 
 class LatchSweeper:
-    """One worker's sweeps of the latches, with the position of each of their three scans."""
+    """Unblocks children that their parents' ends left waiting, and remembers its position between batches."""
 
     def __init__(self) -> None:
         self._fresh = Pager(queries.BATCH_SIZE)
         self._blocking = Pager(queries.BATCH_SIZE)
         self._to_unblock = Pager(unblock.BATCH_SIZE)
-        # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
+        # True if the current pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that
+        # may have children of their own.
         self._needs_another_pass = False
-        self._has_backlog = False  # unblocking has a backlog, so the search for unmarked parents waits
+        # True while more children wait to be unblocked. Meanwhile, BLOCKING jobs are not checked.
+        self._has_backlog = False
 
     @quarantining_unreadable
     def sweep(self, *, using: str, now: datetime | None = None) -> SweepResult:
-        """Flag the parents of a batch of fresh latches, or unblock a batch of children, or both."""
+        """Run one batch: mark the parents of new latches, and unblock the children of ended parents."""
         jobs, unblocked = Job.objects.using(using), unblock.UnblockResult()
         if self._to_unblock.last_id is None:
             fresh = _fresh_latches(using).only("parent_id").readable()
@@ -96,7 +99,10 @@ class LatchSweeper:
 def flag_fresh_parents(
     fresh: dict[int, UUID], *, using: str, now: datetime | None = None
 ) -> unblock.UnblockResult:
-    """Flag the parents of fresh latches. A parent that is gone counts as cancelled."""
+    """Set ``Job.latching`` on parents that an enqueue could not lock. ``fresh`` maps latch ids to parent ids.
+
+    A parent that no longer exists counts as cancelled.
+    """
     if not fresh:
         return unblock.UnblockResult()
     latches, parents = Latch.objects.using(using), set(fresh.values())
@@ -123,7 +129,10 @@ def unblock_batch(
 
 
 def _flag_unmarked_parents(blocking: dict[UUID, int], using: str) -> None:
-    """Set MUST_UNBLOCK on parents that a release without latches has ended, and so left BLOCKING."""
+    """Set MUST_UNBLOCK on parents that have ended but are still BLOCKING.
+
+    Workers of a release without latches leave parents like that, because they don't know the flag.
+    """
     flags = unblock.correct_flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
     if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
         with write_transaction(using):

@@ -79,9 +79,9 @@ def _lower_flags_statement(ids: Collection[UUID], flag: int | None, using: str) 
 
 
 def correct_flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
-    """Return the ``latching`` that parents in these states should have.
+    """Return the value that ``Job.latching`` should have for each of these ended parents.
 
-    A failed parent stays BLOCKING while children wait for it, so a requeue need not look at them.
+    A failed parent stays BLOCKING while children wait for it, so its requeue need not set the flag again.
     """
     return {
         pk: MUST_UNBLOCK if has_due else BLOCKING if has_shut else None
@@ -102,17 +102,17 @@ def _select_shut_status(ids: Collection[UUID], if_failed: Collection[str], *, us
 def open_latches(
     states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
 ) -> UnblockResult:
-    """Open a batch of the latches whose ``if_failed`` reacts to the parent's state; free or cancel children.
+    """Open a batch of the latches that these parents' ``states`` decide, and free or cancel the children.
 
-    For parents that are ``gone``, ``if_failed`` does not matter. If no latch is left out, this clears
-    ``latching`` of the parents that succeeded. A latch that is written later is fresh, so the sweep sets the
-    flag again.
+    A latch is decided if its ``if_failed`` reacts to the parent's state, or if the parents are ``gone``. If
+    the batch covers all such latches, this also clears ``Job.latching`` of the succeeded parents. That is
+    safe: a latch that is written later has ``fresh`` set, which makes the sweep set ``latching`` again.
     """
     groups = group_by_key(states.items()).items()
     due = [{"ids": ids, "if_failed": None if gone else policies_triggered_by(state)} for state, ids in groups]
     latches, is_all = _lock_children_of_latches(due, using)
     if any(states[each.parent_id] != SUCCEEDED for each in latches):
-        # A requeue or a "run now" may have changed a latch before its child was locked here.
+        # Read the latches again: a requeue or "run now" may have changed one before its child was locked.
         latches &= set(map(_DueLatch._make, _select_still_shut([each.pk for each in latches], using=using)))
     ordered = sorted(latches)
     by_state = group_by_key((each.pk, states[each.parent_id]) for each in ordered)
@@ -123,14 +123,14 @@ def open_latches(
         return UnblockResult(is_all=is_all)
     failpoint("unblock: latches opened")
     at, cancelled = clock.current_time(using, now), 0
-    doomed = {
+    to_cancel = {
         each.child_id: each.parent_id
         for each in ordered
         if not opens_latch(each.if_failed, states[each.parent_id])
     }
-    for parent, ids in group_by_key(doomed.items()).items():
+    for parent, ids in group_by_key(to_cancel.items()).items():
         cancelled += cancel_children(ids, parent, None if gone else JobState(states[parent]), at, using)
-    free_children({each.child_id for each in latches} - doomed.keys(), at, using)
+    free_children({each.child_id for each in latches} - to_cancel.keys(), at, using)
     failpoint("unblock: children freed")
     return UnblockResult(opened, cancelled, is_all)
 
@@ -143,9 +143,9 @@ class _DueLatch(NamedTuple):
 
 
 def _lock_children_of_latches(due: list[dict[str, Any]], using: str) -> tuple[set[_DueLatch], bool]:
-    """Lock the children of a batch of due latches; return those latches, and whether none was left out.
+    """Lock the children of a batch of latches to open; return those latches, and whether that is all of them.
 
-    Children that no longer wait are included: their latches must open, or they would hide the other latches.
+    Children that no longer wait are included. Otherwise their latches would stay shut, and fill every batch.
     """
     mine: set[_DueLatch] = set()  # the latches whose children this transaction has locked
     for start in range(0, MAX_SKIPPED_BATCHES * BATCH_SIZE, BATCH_SIZE):

@@ -1,4 +1,4 @@
-"""Limits and fair turns (G15).
+"""Enforces concurrency and rate limits, and lets tenants take fair turns (G15).
 
 A limited job that is due waits in its lane, where the ordinary claim doesn't see it.
 

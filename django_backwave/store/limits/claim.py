@@ -1,7 +1,7 @@
 """Starts the jobs of one limit's lanes in one queue. ``LimitClaimer.claim`` has the steps.
 
-A claim reads the gates without a lock and decides what to start. It then starts a job only if the job's
-places and paces are unchanged. An ended attempt never runs again, so an unchanged free place is still free.
+A claim reads the gates without a lock and decides what to start. It then starts a job only if the rows of its
+places and rate limits are unchanged. An ended attempt never runs again, so an unchanged free place is free.
 
 Until a job is started, the claim only guesses which gates that job needs. The guess is checked after the
 start, and a job that passed the wrong gates is returned without running. This check enforces the limits.
@@ -25,26 +25,27 @@ from django_backwave.store.common.quarantine import quarantining_unreadable
 from django_backwave.store.engines import get_engine
 from django_backwave.store.limits import gates, lanes
 
-#: After this many consecutive claims that lost a place to another worker, the round ends.
+#: After this many consecutive claims in which another worker took a limit's capacity first, the worker stops
+#: retrying immediately.
 MAX_LOST_RACES = 3
 
-#: The wait before the next claim, for each consecutive claim that lost a place.
+#: The wait before the next claim grows by this much each time another worker takes a limit's capacity first.
 RACE_BACKOFF_SECONDS = 0.025
 
-#: The gates that the next job of each lane must pass.
+#: Maps each lane to the gates that its next job must pass, one for each of the job's limits.
 type Gates = Mapping[str, Sequence[Gate]]
 
 
 class ClaimerSetup(NamedTuple):
-    """What the claimers of one worker share."""
+    """The settings that all ``LimitClaimer`` objects of one worker share."""
 
     worker: str
     routes: LimitRoutes
     random: Callable[[], float]
     monotonic: Callable[[], float]
-    paced: bool  # whether paces apply; False in ``run_jobs()`` when no time passes
-    long_rests: bool  # lanes may rest beyond a round
-    asks_for_turns: bool  # a queue that waits at a shared gate asks other workers for the turn
+    paced: bool  # whether rate limits apply; False in ``run_jobs()`` when no time passes
+    long_rests: bool  # whether a blocked lane may be skipped for longer than one series of claims
+    asks_for_turns: bool  # whether a queue reserves a start at a limit that other queues keep full
 
 
 class _ClaimContext(NamedTuple):
@@ -64,82 +65,95 @@ class LimitClaimer:
         self.rotation = LaneRotation(setup.random, setup.monotonic, long_rests=setup.long_rests)
         self._hints = LaneHints()
         self._turns = TurnTaker(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
-        self._expect_usual = True  # the last claim started jobs, and saw only open gates and usual routes
-        self._lost_races = 0  # consecutive claims that lost a grant to another worker
+        # True if the last claim started jobs, met no full limit, and every job had its lane's usual limits.
+        self._expect_usual = True
+        self._lost_races = 0  # consecutive claims in which another worker took a limit's capacity first
         self.missing = set[str]()  # the limits that had no row at the last read
 
     @quarantining_unreadable
     def claim(self, request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimResult:
         """Start up to ``request.limit`` jobs."""
-        claim = _ClaimContext(request, using, now, [])
+        context = _ClaimContext(request, using, now, [])
         self._hints.expire(self._setup.monotonic())
-        usual = {
+        usual_routes = {
             lane: self._setup.routes.usual_route(lane) for lane in self.rotation.next_lanes(request.limit)
         }
-        routes, found = self._routes_and_gates(usual, claim)
-        unusual = {lane for lane in found if routes[lane] != usual[lane]}
-        was_open = _are_all_open(found)
+        routes, gates_by_lane = self._routes_and_gates(usual_routes, context)
+        unusual = {lane for lane in gates_by_lane if routes[lane] != usual_routes[lane]}
+        was_open = _are_all_open(gates_by_lane)
 
-        grants = self._make_grants(self._allot_starts(found, unusual, claim), found, claim)
-        self._write_turns(grants, found, claim)
-        started = self._start_jobs(grants, claim)
-        jobs, wrong = self._verify_routes(started, routes)
-        went_back = self._return_misrouted(wrong, claim)
+        permits = self._make_grants(
+            self._allot_starts(gates_by_lane, unusual, context), gates_by_lane, context
+        )
+        self._write_turns(permits, gates_by_lane, context)
+        started = self._start_jobs(permits, context)
+        jobs, misrouted = self._verify_routes(started, routes)
+        all_moved = self._return_misrouted(misrouted, context)
 
-        self._rotate_lanes(grants, started)
-        self._rest_shut_lanes(found)
-        self._expect_usual = was_open and bool(jobs) and not unusual and not wrong
-        self.rotation.in_round = len(jobs) < request.limit and self._may_find_more(found)
-        moved_to_lanes = tuple((request.queue, lane) for lane in claim.moved)
-        more, again_in = self.rotation.in_round, self._seconds_until_next_claim(found)
+        self._rotate_lanes(permits, started)
+        self._rest_shut_lanes(gates_by_lane)
+        self._expect_usual = was_open and bool(jobs) and not unusual and not misrouted
+        self.rotation.in_round = len(jobs) < request.limit and self._may_find_more(gates_by_lane)
+        moved_to_lanes = tuple((request.queue, lane) for lane in context.moved)
+        more, again_in = self.rotation.in_round, self._seconds_until_next_claim(gates_by_lane)
         return ClaimResult(
-            jobs, [], moved_to_lanes=moved_to_lanes, needs_release=not went_back, more=more, again_in=again_in
+            jobs, [], moved_to_lanes=moved_to_lanes, needs_release=not all_moved, more=more, again_in=again_in
         )
 
     # Finding the gates.
 
     def _routes_and_gates(
-        self, usual: Mapping[str, Route | None], claim: _ClaimContext
+        self, usual_routes: Mapping[str, Route | None], context: _ClaimContext
     ) -> tuple[dict[str, Route], Gates]:
-        """Return the lanes' routes and gates.
+        """Return the limits that each lane's next job must pass: by name (routes), and as ``Gate`` objects.
 
-        While ``_expect_usual`` holds and all gates are open, each lane is assumed to have its ``usual``
-        route. That saves reading the lanes' first jobs.
+        If the last claim met nothing unusual and no limit is full, each lane is assumed to have its
+        ``usual_routes``. That saves the query for the lanes' first jobs.
         """
-        window, routes = list(usual), {lane: route for lane, route in usual.items() if route}
-        if self._expect_usual and len(routes) == len(window):
-            found = self._read_gates(routes, claim)
-            if len(found) == len(window) and _are_all_open(found):
-                return routes, found
-        routes = self._read_routes(window, claim)
-        found = self._read_gates(routes, claim)
-        for lane in routes:
-            if lane not in found:
-                self.rotation.rest(lane)
-        return routes, found
-
-    def _read_routes(self, window: list[str], claim: _ClaimContext) -> dict[str, Route]:
-        """Return the route of each lane's first job. Drop empty lanes, and split lanes that mix tenants."""
-        if not window:
-            return {}
-        heads = get_engine(claim.using).read_heads(
-            claim.request.queue, window, self._hints.positions_for(window), using=claim.using, now=claim.now
+        lane_names, routes = (
+            list(usual_routes),
+            {lane: route for lane, route in usual_routes.items() if route},
         )
-        names, code, routes = {head.lane: head.name for head in heads}, self._setup.routes, {}
-        for lane in window:
+        if self._expect_usual and len(routes) == len(lane_names):
+            gates_by_lane = self._read_gates(routes, context)
+            if len(gates_by_lane) == len(lane_names) and _are_all_open(gates_by_lane):
+                return routes, gates_by_lane
+        routes = self._read_routes(lane_names, context)
+        gates_by_lane = self._read_gates(routes, context)
+        for lane in routes:
+            if lane not in gates_by_lane:
+                self.rotation.rest(lane)
+        return routes, gates_by_lane
+
+    def _read_routes(self, lane_names: list[str], context: _ClaimContext) -> dict[str, Route]:
+        """Read each lane's first job, and return the limits that it must pass.
+
+        Empty lanes are dropped from the rotation, and lanes that hold several tenants' jobs are split.
+        """
+        if not lane_names:
+            return {}
+        heads = get_engine(context.using).read_heads(
+            context.request.queue,
+            lane_names,
+            self._hints.positions_for(lane_names),
+            using=context.using,
+            now=context.now,
+        )
+        names, declared, routes = {head.lane: head.name for head in heads}, self._setup.routes, {}
+        for lane in lane_names:
             if lane not in names:
                 self._handle_empty_lane(lane)
-            elif not (code.has_other_tenants(names[lane], lane) and self._split_lane(lane, claim)):
-                routes[lane] = code.route_for_name(names[lane], lane)
+            elif not (declared.has_other_tenants(names[lane], lane) and self._split_lane(lane, context)):
+                routes[lane] = declared.route_for_name(names[lane], lane)
         return routes
 
-    def _read_gates(self, routes: Mapping[str, Route], claim: _ClaimContext) -> Gates:
-        """Return the gates of the lanes whose limits all have rows."""
+    def _read_gates(self, routes: Mapping[str, Route], context: _ClaimContext) -> Gates:
+        """Read the current state of each lane's limits. Leave out lanes with a limit that has no row yet."""
         if not routes:
             return {}
         names = set(chain.from_iterable(routes.values()))
         limits = set(map(limit_of, names))
-        snapshot = get_engine(claim.using).read_gates(sorted(names | limits), claim.using, claim.now)
+        snapshot = get_engine(context.using).read_gates(sorted(names | limits), context.using, context.now)
         self.missing = limits - snapshot.rows.keys()
         known = snapshot.gates(names, paced=self._setup.paced)
         self._turns.apply_reservations(known.values())
@@ -151,151 +165,174 @@ class LimitClaimer:
 
     # Deciding which lanes may start a job.
 
-    def _allot_starts(self, found: Gates, unusual: set[str], claim: _ClaimContext) -> list[str]:
-        """Return a lane for each start that the slots and the gates allow."""
-        # A lane gets only one start if other lanes have not been read yet, or if its first job has an unusual
-        # route, which says nothing about the route of its second.
-        once = found if len(found) < self.rotation.awake_count else unusual
-        turns = allot_slots(found, claim.request.limit, once=once)
-        if not claim.request.skip_names:
-            return turns
-        for lane in dict.fromkeys(turns):
-            if lanes.is_for_other_workers(claim.request, lane, using=claim.using):
+    def _allot_starts(self, gates_by_lane: Gates, unusual: set[str], context: _ClaimContext) -> list[str]:
+        """Share the free slots among the lanes, as far as their limits allow; return one lane per start."""
+        # A lane gets only one start if other lanes have not been read yet. The same goes for a lane whose
+        # first job has unusual limits, because its second job may have different ones.
+        once = gates_by_lane if len(gates_by_lane) < self.rotation.awake_count else unusual
+        planned_lanes = allot_slots(gates_by_lane, context.request.limit, once=once)
+        if not context.request.skip_names:
+            return planned_lanes
+        for lane in dict.fromkeys(planned_lanes):
+            if lanes.is_for_other_workers(context.request, lane, using=context.using):
                 self.rotation.rest(lane)
-            elif lanes.evict_paused(claim.request, lane, using=claim.using):
+            elif lanes.evict_paused(context.request, lane, using=context.using):
                 self.rotation.mark_served(lane)
             else:
                 continue
-            turns = [each for each in turns if each != lane]
-        return turns
+            planned_lanes = [each for each in planned_lanes if each != lane]
+        return planned_lanes
 
-    def _make_grants(self, turns: list[str], found: Gates, claim: _ClaimContext) -> list[Grant]:
-        """Choose the places for each start, and insert the rows that don't exist yet."""
-        places, new = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
-        for gate, wanted in Counter(gate for lane in turns for gate in found[lane]).items():
+    def _make_grants(
+        self, planned_lanes: list[str], gates_by_lane: Gates, context: _ClaimContext
+    ) -> list[Grant]:
+        """Return a permit for each planned start, and insert the limit and place rows that are missing."""
+        places, new_places = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
+        for gate, wanted in Counter(gate for lane in planned_lanes for gate in gates_by_lane[lane]).items():
             free, more = gate.free_places(wanted)
             places[gate] = sorted(free + more, key=lambda _: self._setup.random())
-            new += more
-        paces = [gate.row for gate in places if gate.rate and not gate.has_row]
-        gates.insert_missing_rows(paces, new, using=claim.using)
+            new_places += more
+        new_limit_rows = [gate.row for gate in places if gate.rate and not gate.has_row]
+        gates.insert_missing_rows(new_limit_rows, new_places, using=context.using)
         return [
             Grant.for_places(
-                lane, found[lane], [places[gate].pop() for gate in found[lane] if gate.numbers.at_once]
+                lane,
+                gates_by_lane[lane],
+                [places[gate].pop() for gate in gates_by_lane[lane] if gate.numbers.at_once],
             )
-            for lane in turns
+            for lane in planned_lanes
         ]
 
-    def _write_turns(self, grants: list[Grant], found: Gates, claim: _ClaimContext) -> None:
-        """Write whose turn it is at shared gates. Do so before the start, so that no claimed job waits."""
-        starts = Counter(gate for grant in grants for gate in grant.gates)
-        for gate, turn in [*self._turns.turns_taken(starts), *self._turns.turns_to_request(found.values())]:
-            gates.write_turn(gate.row, turn, using=claim.using)
+    def _write_turns(self, permits: list[Grant], gates_by_lane: Gates, context: _ClaimContext) -> None:
+        """Write which queue has the turn at limits that several queues share.
 
-    # Starting jobs, and checking their routes.
+        This happens before the jobs are claimed, so that no claimed job has to wait for these writes.
+        """
+        starts = Counter(gate for permit in permits for gate in permit.gates)
+        for gate, turn in [
+            *self._turns.turns_taken(starts),
+            *self._turns.turns_to_request(gates_by_lane.values()),
+        ]:
+            gates.write_turn(gate.row, turn, using=context.using)
 
-    def _start_jobs(self, grants: list[Grant], claim: _ClaimContext) -> StartedGrants:
-        if not grants:
+    # Starting jobs, and checking that they have passed the right limits.
+
+    def _start_jobs(self, permits: list[Grant], context: _ClaimContext) -> StartedGrants:
+        if not permits:
             return []
-        start_after, began = self._hints.positions_for(each.lane for each in grants), self._setup.monotonic()
-        started = get_engine(claim.using).start(
-            claim.request, grants, start_after, worker=self._setup.worker, using=claim.using, now=claim.now
+        start_after, began = self._hints.positions_for(each.lane for each in permits), self._setup.monotonic()
+        started = get_engine(context.using).start(
+            context.request,
+            permits,
+            start_after,
+            worker=self._setup.worker,
+            using=context.using,
+            now=context.now,
         )
         took = self._setup.monotonic() - began
-        for grant, job in started:
+        for permit, job in started:
             if job:
-                self._hints.record_start(grant.lane, job, began=began, took=took)
-                for gate in grant.gates:
+                self._hints.record_start(permit.lane, job, began=began, took=took)
+                for gate in permit.gates:
                     gate.count_start()
         return started
 
     def _verify_routes(
         self, started: StartedGrants, routes: Mapping[str, Route]
     ) -> tuple[list[Claimed], list[Claimed]]:
-        """Split the started jobs into those that passed the right gates and those that did not."""
-        jobs, wrong, code = list[Claimed](), list[Claimed](), self._setup.routes
-        for grant, job in started:
+        """Split the claimed jobs into those that passed the limits that their code declares, and the rest."""
+        jobs, misrouted, declared = list[Claimed](), list[Claimed](), self._setup.routes
+        for permit, job in started:
             if job is None:
                 continue
-            paces = tuple((gate.row.key, gate.row.next_takes) for gate in grant.paces)
-            spacing = min((1 / gate.rate for gate in grant.paces), default=None)
-            closes = grant.gates[0].row.key if code.may_close_limit(job.name) else None
-            target = jobs if code.route_for_job(job) == routes[grant.lane] else wrong
+            paces = tuple((gate.row.key, gate.row.next_takes) for gate in permit.paces)
+            spacing = min((1 / gate.rate for gate in permit.paces), default=None)
+            closes = permit.gates[0].row.key if declared.may_close_limit(job.name) else None
+            target = jobs if declared.route_for_job(job) == routes[permit.lane] else misrouted
             target.append(
                 job._replace(
                     may_prefetch=False,
-                    fencing_number=grant.fencing_number,
+                    fencing_number=permit.fencing_number,
                     gate=closes,
                     paces=paces,
                     spacing=spacing,
                 )
             )
-        return jobs, wrong
+        return jobs, misrouted
 
-    def _return_misrouted(self, wrong: list[Claimed], claim: _ClaimContext) -> bool:
-        """Move jobs that passed the wrong gates to their own lanes; return whether all were moved."""
-        if not wrong:
+    def _return_misrouted(self, misrouted: list[Claimed], context: _ClaimContext) -> bool:
+        """Move jobs claimed under the wrong limits to their correct lanes; return whether all moved."""
+        if not misrouted:
             return True
-        code = self._setup.routes
-        own_lanes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
-        claim.moved.extend(lane for _, lane in own_lanes)
+        declared = self._setup.routes
+        correct_lanes = [(job, declared.own_lane(job.name, job.payload, job.lane)) for job in misrouted]
+        context.moved.extend(lane for _, lane in correct_lanes)
         all_moved = lanes.move_to_lanes(
-            own_lanes, worker=self._setup.worker, using=claim.using, now=claim.now
+            correct_lanes, worker=self._setup.worker, using=context.using, now=context.now
         )
-        gates.refund_starts(wrong, using=claim.using)
+        gates.refund_starts(misrouted, using=context.using)
         mixed = {
             job.lane
-            for job in wrong
-            if job.lane and tenant_of(code.route_for_job(job)[0]) != tenant_of(job.lane)
+            for job in misrouted
+            if job.lane and tenant_of(declared.route_for_job(job)[0]) != tenant_of(job.lane)
         }
         for lane in sorted(mixed):
-            self._split_lane(lane, claim)
+            self._split_lane(lane, context)
         return all_moved
 
-    def _split_lane(self, lane: str, claim: _ClaimContext) -> bool:
+    def _split_lane(self, lane: str, context: _ClaimContext) -> bool:
         """Move a lane's first jobs to the lanes of their tenants, and return whether any were moved."""
         moved = lanes.sort_into_lanes(
-            jobs_in_lane(claim.request.queue, lane, claim.using), self._setup.routes, using=claim.using
+            jobs_in_lane(context.request.queue, lane, context.using), self._setup.routes, using=context.using
         )
-        claim.moved.extend(moved)
+        context.moved.extend(moved)
         self.rotation.mark_served(lane)
         return bool(moved)
 
     # Updating the rotation for the next claim.
 
-    def _rotate_lanes(self, grants: list[Grant], started: StartedGrants) -> None:
-        """Put the lanes that had their turn at the end, and forget the empty ones."""
-        self._lost_races = self._lost_races + 1 if len(started) < len(grants) else 0
-        # A lane that loses a race keeps its turn. A lane that keeps losing has a locked row, and goes last.
-        for grant in grants if self._lost_races > MAX_LOST_RACES else (grant for grant, _ in started):
-            self.rotation.mark_served(grant.lane)
-        for lane in dict.fromkeys(grant.lane for grant, job in started if job is None):
+    def _rotate_lanes(self, permits: list[Grant], started: StartedGrants) -> None:
+        """Move the lanes that have been served to the end of the rotation, and drop the empty ones."""
+        self._lost_races = self._lost_races + 1 if len(started) < len(permits) else 0
+        # If another worker was faster, the lane keeps its position and is tried again. But repeated losses
+        # suggest a locked row, so then the lane moves to the end too.
+        for permit in permits if self._lost_races > MAX_LOST_RACES else (permit for permit, _ in started):
+            self.rotation.mark_served(permit.lane)
+        for lane in dict.fromkeys(permit.lane for permit, job in started if job is None):
             self._handle_empty_lane(lane)
 
     def _handle_empty_lane(self, lane: str) -> None:
-        if not self._hints.drop(lane):  # a lane with a hint stays, because the hint may have hidden jobs
+        # A lane read from a remembered position may have jobs before it, so then forget only the position.
+        if not self._hints.drop(lane):
             self.rotation.forget(lane)
 
-    def _rest_shut_lanes(self, found: Gates) -> None:
-        """Rest the lanes whose tenant's gate is shut. Lanes that wait at a shared gate keep their order."""
-        for lane, lane_gates in found.items():
+    def _rest_shut_lanes(self, gates_by_lane: Gates) -> None:
+        """Skip for a while the lanes whose own tenant has reached a limit.
+
+        Lanes that wait for a limit shared by all tenants are not skipped, so they keep their order.
+        """
+        for lane, lane_gates in gates_by_lane.items():
             if shut := [gate for gate in lane_gates if not gate.shared and not gate.room(1)]:
                 self.rotation.rest(lane, max(gate.opens_in for gate in shut))
 
-    def _may_find_more(self, found: Gates) -> bool:
-        """Whether to claim again immediately. Each claim rests, drops or serves lanes, so rounds do end."""
-        all_wait = any(gate.shared and not gate.room(1) for gate in _all_gates(found))
+    def _may_find_more(self, gates_by_lane: Gates) -> bool:
+        """Whether another claim should follow immediately, because other lanes may be able to start a job.
+
+        This can't repeat forever: each claim serves, skips or drops the lanes that it reads.
+        """
+        all_wait = any(gate.shared and not gate.room(1) for gate in _all_gates(gates_by_lane))
         return bool(self.rotation.awake_count) and not all_wait and self._lost_races <= MAX_LOST_RACES
 
-    def _seconds_until_next_claim(self, found: Gates) -> float:
+    def _seconds_until_next_claim(self, gates_by_lane: Gates) -> float:
         """Return the seconds after which a claim may find something, even if no job ends."""
-        opens_in = (max(gate.opens_in for gate in lane_gates) for lane_gates in found.values())
+        opens_in = (max(gate.opens_in for gate in lane_gates) for lane_gates in gates_by_lane.values())
         waits = (*opens_in, RACE_BACKOFF_SECONDS * self._lost_races, self._turns.again_in)
         return min(self.rotation.opens_in, *(seconds or math.inf for seconds in waits))
 
 
-def _all_gates(found: Gates) -> set[Gate]:
-    return set(chain.from_iterable(found.values()))
+def _all_gates(gates_by_lane: Gates) -> set[Gate]:
+    return set(chain.from_iterable(gates_by_lane.values()))
 
 
-def _are_all_open(found: Gates) -> bool:
-    return all(gate.room(1) for gate in _all_gates(found))
+def _are_all_open(gates_by_lane: Gates) -> bool:
+    return all(gate.room(1) for gate in _all_gates(gates_by_lane))

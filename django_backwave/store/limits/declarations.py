@@ -22,7 +22,7 @@ _INHERITED_COLUMNS = ("set_at_once", "set_starts", "set_per", "set_by", "closed_
 def declare_limits(
     declared: Mapping[str, LimitRule], job_names: Set[str], *, using: str, now: datetime | None = None
 ) -> bool:
-    """Write the limits of this code, and return False if a locked row prevented that.
+    """Write the limits that this worker's code declares to their rows; return False if a row was locked.
 
     ``job_names``: all job names that the code defines, with or without a limit.
     """
@@ -55,14 +55,14 @@ def declare_limits(
 
 
 def _desired_rows(
-    declared: Mapping[str, LimitRule], own: Set[str], stored: Mapping[str, Limit]
+    declared: Mapping[str, LimitRule], job_names: Set[str], stored: Mapping[str, Limit]
 ) -> list[Limit]:
-    """Return the rows as they should be. Job names that only other workers know stay in their rows."""
+    """Return the limit rows as they should be, keeping the job names that only other workers' code has."""
     rows = []
     for key in sorted({*declared, *stored}):
         old = stored.get(key) or Limit()
         rule = declared.get(key) or LimitRule(old.each, LimitNumbers(old.at_once, old.starts, old.per))
-        jobs = sorted({*(set(old.job_names) - own), *rule.jobs}) if own else old.jobs
+        jobs = sorted({*(set(old.job_names) - job_names), *rule.jobs}) if job_names else old.jobs
         rows.append(Limit(key, each=rule.each, jobs=jobs, **rule.numbers._asdict()))
     return rows
 
@@ -71,10 +71,10 @@ def _declared_values(row: Limit) -> list[object]:
     return [getattr(row, column) for column in _DECLARED_COLUMNS]
 
 
-def _inherit_from_former_name(name: str, was: tuple[str, ...], using: str) -> None:
-    """Copy overrides, closing times and pace from a renamed job's former limit to its new limit."""
+def _inherit_from_former_name(name: str, former_names: tuple[str, ...], using: str) -> None:
+    """Copy overrides, closing times and rate usage from a renamed job's old limit to its new one."""
     limits = Limit.objects.using(using).readable()
-    former = [row for row in limits.filter(pk__in=was) if row.jobs != []]
+    former = [row for row in limits.filter(pk__in=former_names) if row.jobs != []]
     if former:
         old = max(former, key=lambda row: (row.jobs is not None, row.spent_at)).key
         rows = limits.filter(names_limit_or_lane(old, "key")).order_by("pk").values("pk", *_INHERITED_COLUMNS)
@@ -83,7 +83,7 @@ def _inherit_from_former_name(name: str, was: tuple[str, ...], using: str) -> No
 
 
 def _warn_if_jobs_left_limit(old: Limit | None, new: Limit, declared: Mapping[str, LimitRule]) -> None:
-    """Warn if jobs have left a limit that an operator has overridden, and no new limit inherits that."""
+    """Warn if a deploy has moved jobs out of a limit, so an operator's override no longer covers them."""
     if old is None or (old.set_at_once is None and not old.set_starts):
         return
     left = sorted(set(old.job_names) - set(new.job_names))
@@ -93,15 +93,15 @@ def _warn_if_jobs_left_limit(old: Limit | None, new: Limit, declared: Mapping[st
 
 
 def _warn_of_impossible_tenants(overridden: list[str], declared: Mapping[str, LimitRule]) -> None:
-    """Warn of an operator's overrides for tenants that the code's ``each`` can't produce."""
-    left = [
+    """Warn of an operator's overrides that have no effect, because no job can belong to their tenant."""
+    impossible = [
         key
         for key in overridden
         if (rule := declared.get(limit_of(key)))
         if not any(can_format_tenant(each, tenant_of(key)) for each in rule.formats)
     ]
-    if left:
+    if impossible:
         line = (
             "action=left_tenant count=%s limits=%s: no job is of these tenants, so their overrides do nothing"
         )
-        logger.warning(line, len(left), ",".join(left[:10]))
+        logger.warning(line, len(impossible), ",".join(impossible[:10]))

@@ -22,7 +22,7 @@ from django_backwave.store.database.locking import limit_lock_wait, skip_locked,
 #: Seconds that a worker waits for a limit's row, which an operator's transaction may hold.
 LOCK_WAIT_SECONDS = 0.5
 
-#: A place that has been unused for this long is deleted.
+#: A ``Place`` row, one unit of a limit's concurrency, is deleted after it has been unused for this long.
 UNUSED_PLACE_SECONDS = 24 * 3600.0
 
 #: The most rows of each table that one prune deletes.
@@ -51,7 +51,7 @@ def write_unless_locked(using: str) -> Iterator[None]:
 
 
 def insert_missing_rows(tenants: Collection[LimitRow], places: Collection[PlaceRow], *, using: str) -> None:
-    """Insert the rows of tenants and places that are needed for the first time."""
+    """Insert the ``Limit`` rows of new tenants, and the ``Place`` rows that are needed for the first time."""
     if tenants or places:
         with write_unless_locked(using):
             lanes = [Limit(each.key, spent_at=each.spent_at) for each in sorted(tenants)]
@@ -61,35 +61,41 @@ def insert_missing_rows(tenants: Collection[LimitRow], places: Collection[PlaceR
 
 
 def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | None = None) -> None:
-    """Close each gate for the given seconds. A gate that is already closed for longer stays so."""
+    """Keep limits from starting jobs for a while. ``gates`` has pairs of a limit's key and the seconds.
+
+    A limit that is already closed for longer stays so.
+    """
     for key, seconds in dict(sorted(gates)).items():
         limits, at = Limit.objects.using(using), clock.read(using, now)
         if "/" in key and not limits.filter(pk=key).exists():
             insert_missing_rows([LimitRow(key, at)], [], using=using)
         with write_unless_locked(using):
             until = clock.add_seconds(at, seconds)
-            # ``store/maintenance/clock_rewind.py`` uses ``spent_at`` to detect that the clock was ahead when
-            # the gate closed. So set ``spent_at`` if no pace depends on it, or if it lies in the future.
-            is_free = Q(spent=0) | Q(spent_at__gt=clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS))
-            spent_at = Case(When(is_free, then=clock.current_time(using, now)), default=F("spent_at"))
+            # Also store the current time in ``spent_at``, from which ``clock_rewind.py`` can tell later that
+            # the clock was ahead. Leave it if a rate limit relies on it, unless it lies in the future.
+            may_set_spent_at = Q(spent=0) | Q(spent_at__gt=clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS))
+            spent_at = Case(
+                When(may_set_spent_at, then=clock.current_time(using, now)), default=F("spent_at")
+            )
             limits.filter(pk=key).exclude(closed_until__gte=until).update(
                 closed_until=until, spent_at=spent_at
             )
 
 
 def write_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:
-    """Write which queue has the turn, unless the row is locked or another worker was faster."""
+    """Write which queue has the turn at a shared limit, unless the row is locked or has changed."""
     _write_if_unchanged(
         seen.key, Q(turn_since=seen.turn_since, turn_until=seen.turn_until), turn._asdict(), using
     )
 
 
-def refund_starts(unrun: Iterable[Claimed], *, using: str) -> None:
-    """Refund the starts of jobs whose handlers were never called. A pace may allow only one start per day.
+def refund_starts(unstarted_jobs: Iterable[Claimed], *, using: str) -> None:
+    """Give back the rate-limit allowance that jobs used, if their handlers were never called.
 
-    A pace that has counted another start since gets no refund, or the next start could follow too soon.
+    That matters because a limit may allow only one start per day. A limit that has counted another start
+    since gets no refund, or the next start could follow that one too soon.
     """
-    for (key, takes), count in sorted(Counter(pace for job in unrun for pace in job.paces).items()):
+    for (key, takes), count in sorted(Counter(pace for job in unstarted_jobs for pace in job.paces).items()):
         _write_if_unchanged(
             key, Q(takes=takes), {"spent": F("spent") - count, "takes": takes % MAX_COUNTER + 1}, using
         )
@@ -116,10 +122,10 @@ def prune(*, using: str, now: datetime | None = None) -> int:
     return _delete_batch(free, places, using) + _delete_batch(idle, idle, using)
 
 
-def _delete_batch(found: QuerySet[Any], still: QuerySet[Any], using: str) -> int:
-    """Delete a batch of the rows in ``found``, except rows that are locked or no longer match ``still``."""
-    if ids := list(found.values_list("pk", flat=True)[:PRUNE_BATCH_SIZE]):
+def _delete_batch(candidates: QuerySet[Any], deletable: QuerySet[Any], using: str) -> int:
+    """Delete a batch of ``candidates``, except rows that are locked or no longer in ``deletable``."""
+    if ids := list(candidates.values_list("pk", flat=True)[:PRUNE_BATCH_SIZE]):
         with write_unless_locked(using):
-            ids = list(skip_locked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))
-            return still.filter(pk__in=ids).delete()[0]
+            ids = list(skip_locked(deletable.filter(pk__in=ids), using=using).values_list("pk", flat=True))
+            return deletable.filter(pk__in=ids).delete()[0]
     return 0

@@ -21,20 +21,20 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.locking import UNUSED_ID, skip_locked, write_transaction
 from django_backwave.store.engines import get_engine
 
-#: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
+#: How many jobs at the head of a lane or queue are checked at a time, to find those that need to be moved.
 HEAD_SIZE = 500
 
 #: One ``sort_due_into_lanes()`` handles at most this many priorities, and this many batches of each.
 MAX_PRIORITIES = 10
 MAX_BATCHES = 10
 
-#: The rows that one statement of ``iter_queue_lanes()`` reads: at first, and once it has found many lanes.
+#: The rows that one statement of ``iter_queue_lanes()`` reads: normally, and after a page with many lanes.
 PAGE_SIZE = 200
 LARGE_PAGE_SIZE = 5000
 
 
 def iter_queue_lanes(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield queues with their lanes, one statement at a time. None asks for all queues."""
+    """Yield (queue, lane names) for each page of lanes that have jobs. ``queues=None`` means all queues."""
     for queue in queues_with_waiting_jobs(using) if queues is None else queues:
         lanes, more, size = list[str](), True, PAGE_SIZE
         while more:
@@ -65,7 +65,7 @@ def move_to_lanes(
 ) -> bool:
     """Move claimed jobs to their lanes through the fence, without running them; return whether all moved.
 
-    A job that is locked, or whose cancel was requested, stays with the worker, which must hand it back.
+    A job that is locked, or whose cancel was requested, is not moved. The worker must release its lease.
     """
     groups, count = defaultdict[tuple[str, int], list[UUID]](list), 0
     with write_transaction(using):
@@ -85,7 +85,10 @@ def move_to_lanes(
 
 
 def is_for_other_workers(request: ClaimRequest, lane: str, *, using: str) -> bool:
-    """Whether this worker can't run any job at a lane's head. Evicting them would hinder other workers."""
+    """Whether all jobs at a lane's head have names that this worker can't run now.
+
+    Unlike paused jobs, these must stay in the lane, because other workers can run them.
+    """
     if not request.unable:
         return False
     names = set(jobs_in_lane(request.queue, lane, using).values_list("name", flat=True)[:HEAD_SIZE])
@@ -93,9 +96,9 @@ def is_for_other_workers(request: ClaimRequest, lane: str, *, using: str) -> boo
 
 
 def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
-    """Make the jobs of paused names at a lane's head READY, and return whether there were any.
+    """Move paused jobs from a lane's head back to the ordinary queue, and return whether there were any.
 
-    The ordinary claim skips such jobs at a bounded cost, and returns them to the lane after the pause.
+    They then don't block the lane. Ordinary claims skip them, and return them to the lane after the pause.
     """
     jobs = jobs_in_lane(request.queue, lane, using)
     ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD_SIZE] if name in request.skip_names]
@@ -142,10 +145,10 @@ def sort_into_lanes(
         for pk, state, lane, name, payload in rows.values_list(
             "pk", "state", "lane", "name", Job.as_stored("payload")
         ):
-            own = routes.own_lane(name, payload, lane)
-            require_readable(isinstance(own, str))
-            if own and (state, lane) != (WAITING, own):
-                groups[own].append(pk)
+            correct_lane = routes.own_lane(name, payload, lane)
+            require_readable(isinstance(correct_lane, str))
+            if correct_lane and (state, lane) != (WAITING, correct_lane):
+                groups[correct_lane].append(pk)
         if groups:
             lanes = Case(*(When(pk__in=pks, then=Value(lane)) for lane, pks in groups.items()))
             moving = Job.objects.using(using).filter(pk__in=list(chain.from_iterable(groups.values())))

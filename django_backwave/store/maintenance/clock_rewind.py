@@ -47,10 +47,10 @@ def latest_plausible_time(using: str, now: datetime | None) -> datetime:
 
 
 class Rewinder:
-    """One worker's repeating scan of all rows that a wrong clock can delay, one batch at a time."""
+    """Corrects rows that were written while the database's clock was ahead, one batch per ``step()``."""
 
     def __init__(self, lease: float) -> None:
-        """``lease``: the length of this worker's leases, in seconds."""
+        """Start before the first pass. ``lease``: the length of this worker's leases, in seconds."""
         self._lease = lease
         self._ranges: list[_IndexRange] = []  # a stack: the last range is scanned next
 
@@ -62,12 +62,14 @@ class Rewinder:
     @quarantining_unreadable
     def step(self, *, using: str, now: datetime | None = None) -> int:
         """Correct the next batch, and return how many rows changed. Locked rows wait for the next pass."""
-        limit, count = latest_plausible_time(using, now), 0
+        future_from, count = latest_plausible_time(using, now), 0
         if not self._ranges:
-            count += _rewind_limits(limit, using, now) + _rewind_leases(self._lease, limit, using, now)
+            count += _rewind_limits(future_from, using, now) + _rewind_leases(
+                self._lease, future_from, using, now
+            )
             self._ranges = _initial_ranges(using)
         while self._ranges:
-            suspects, remaining = self._ranges[-1].scan_batch(limit, using)
+            suspects, remaining = self._ranges[-1].scan_batch(future_from, using)
             self._ranges[-1:] = remaining
             count += sum(_rewind_due_times(ids, using, now) for ids in batched(suspects, WRITE_BATCH_SIZE))
             if remaining:
@@ -81,12 +83,13 @@ class Rewinder:
 # row that was written meanwhile would seem to lie in the future.
 
 
-def _rewind_limits(limit: datetime, using: str, now: datetime | None) -> int:
-    """Move back the pace timestamps and closing times of limits."""
+def _rewind_limits(future_from: datetime, using: str, now: datetime | None) -> int:
+    """Move back ``spent_at`` and ``closed_until`` of limits written in the future; return how many."""
     limits = Limit.objects.using(using).only("spent_at", "closed_until").readable()
     count = 0
     for keys in batched(
-        limits.filter(spent_at__gt=limit).values_list("pk", flat=True)[:SCAN_BATCH_SIZE], WRITE_BATCH_SIZE
+        limits.filter(spent_at__gt=future_from).values_list("pk", flat=True)[:SCAN_BATCH_SIZE],
+        WRITE_BATCH_SIZE,
     ):
         with write_transaction(using):
             rows = list(skip_locked(limits.filter(pk__in=keys), using=using))
@@ -100,17 +103,22 @@ def _rewind_limits(limit: datetime, using: str, now: datetime | None) -> int:
     return count
 
 
-def _rewind_leases(own: float, limit: datetime, using: str, now: datetime | None) -> int:
-    """Move back the leases that end too late, and then ``seen_at`` of workers and consumers."""
-    workers = Worker.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
+def _rewind_leases(default_lease: float, future_from: datetime, using: str, now: datetime | None) -> int:
+    """Shorten leases that end too late, and reset a future ``seen_at`` of workers and consumers.
+
+    Return the number of changed rows.
+    """
+    workers = Worker.objects.using(using).filter(seen_at__gt=future_from).only("seen_at").readable()
     seen = {row.pk: to_utc(row.seen_at) for row in workers}
     leases = Lease.objects.using(using).only("worker", "lease_seconds", "lease_expires_at").readable()
-    found = leases.filter(lease_expires_at__gt=limit).order_by(
+    found = leases.filter(lease_expires_at__gt=future_from).order_by(
         timestamp_order("lease_expires_at", descending=True)
     )
-    left = partial(_max_lease_seconds_left, seen=seen, own=own)
+    left = partial(_max_lease_seconds_left, seen=seen, default_lease=default_lease)
     late = {
-        row.pk: row.worker for row in found[:SCAN_BATCH_SIZE] if _lease_ends_too_late(row, left(row), limit)
+        row.pk: row.worker
+        for row in found[:SCAN_BATCH_SIZE]
+        if _lease_ends_too_late(row, left(row), future_from)
     }
     count = 0
     for ids in batched(list(late), WRITE_BATCH_SIZE):
@@ -122,8 +130,9 @@ def _rewind_leases(own: float, limit: datetime, using: str, now: datetime | None
                 if (seconds := left(row)) is not None and _lease_ends_too_late(row, seconds, at):
                     lease = Lease.objects.using(using).filter(pk=row.pk)
                     count += lease.update(lease_expires_at=clock.add_seconds(at, seconds))
-    consumers = Consumer.objects.using(using).filter(seen_at__gt=limit).only("seen_at").readable()
-    # A worker's row is not corrected while one of its leases is locked, because the next pass needs the row.
+    consumers = Consumer.objects.using(using).filter(seen_at__gt=future_from).only("seen_at").readable()
+    # Skip workers with a lease that was locked above. The next pass needs their uncorrected ``seen_at`` to
+    # work out how long that lease may last.
     for model, names in ((Worker, seen.keys() - late.values()), (Consumer, [row.pk for row in consumers])):
         for name in names:
             at = clock.read(using, now)
@@ -134,11 +143,11 @@ def _rewind_leases(own: float, limit: datetime, using: str, now: datetime | None
     return count
 
 
-def _max_lease_seconds_left(row: Any, *, seen: dict[str, datetime], own: float) -> float | None:
+def _max_lease_seconds_left(row: Any, *, seen: dict[str, datetime], default_lease: float) -> float | None:
     """Return the most seconds that can be left of a lease; None if that is unknown.
 
-    The length of a worker's lease is not stored, but no more can be left than when the worker was last seen.
-    The result also gives a worker that is still alive enough time to renew the lease.
+    Unless the job has its own ``lease_seconds``, the lease's length is not stored. But no more of it can be
+    left than when its worker was last seen. The result is never so short that a live worker can't renew it.
     """
     if row.lease_seconds is not None:
         return float(row.lease_seconds)
@@ -147,7 +156,7 @@ def _max_lease_seconds_left(row: Any, *, seen: dict[str, datetime], own: float) 
         or (left := (to_utc(row.lease_expires_at) - seen[row.worker]).total_seconds()) < 0
     ):
         return None
-    return max(left, own, MAX_SILENCE_SECONDS)
+    return max(left, default_lease, MAX_SILENCE_SECONDS)
 
 
 def _lease_ends_too_late(row: Any, seconds: float | None, at: datetime) -> bool:
@@ -166,17 +175,18 @@ def _rewind_due_times(ids: Collection[UUID], using: str, now: datetime | None) -
         attempts = history.filter(job_id__in=ids).only("job_id", "outcome", "started_at", "finished_at")
         last = {each.job_id: each for each in attempts.readable().order_by("number")}
         at = clock.read(using, now)
-        limit, due_now, count = clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS), [], 0
+        future_from, due_now, count = clock.add_seconds(at, CLOCK_TOLERANCE_SECONDS), [], 0
         for row in rows:
             due_at, attempt = to_utc(row.due_at), last.get(row.pk)
-            if row.pk in rescheduled or due_at <= limit:
+            if row.pk in rescheduled or due_at <= future_from:
                 continue
-            # A flush job's delay is not the user's choice, and an early flush does no harm.
+            # Make a job due now if it was enqueued without a delay. Do the same for a job that flushes
+            # RabbitMQ messages: the user didn't choose its delay, and an early flush does no harm.
             if due_at == to_utc(row.enqueued_at) or row.name == FLUSH:
                 due_now.append(row.pk)
             elif (
                 attempt
-                and limit < to_utc(attempt.finished_at) <= due_at
+                and future_from < to_utc(attempt.finished_at) <= due_at
                 and not _may_be_replaced(row, attempt)
             ):
                 ahead = to_utc(attempt.finished_at) - at
@@ -195,7 +205,8 @@ def _may_be_replaced(job: Job, last: Attempt) -> bool:
 
 # Finding the jobs.
 
-# Unlike with EXISTS, the planner can't turn this subquery into a join that reads all attempts.
+# Selects the jobs that are due in the future, and whose enqueue or an attempt's end lies in the future too.
+# The query avoids EXISTS, which the planner might turn into a join that reads all attempts.
 _SUSPECTS = """
     WITH job (id, due_at, enqueued_at) AS ({jobs})
     SELECT id FROM job
@@ -214,8 +225,8 @@ class _IndexRange(NamedTuple):
     equal: Q = Q()
     beyond: Q = Q()
 
-    def scan_batch(self, limit: datetime, using: str) -> tuple[list[UUID], list[Self]]:
-        """Return the jobs of one batch that were written in the future, and the ranges that remain."""
+    def scan_batch(self, future_from: datetime, using: str) -> tuple[list[UUID], list[Self]]:
+        """Check one batch; return the jobs with future timestamps, and the index ranges left to check."""
         connection, columns = connections[using], [each.lstrip("-") for each in self.order]
         order = (timestamp_order(each) if each == "due_at" else each for each in self.order)
         jobs = self.whole.filter(self.equal, self.beyond).order_by(*order)
@@ -223,19 +234,23 @@ class _IndexRange(NamedTuple):
         sql, params = first.query.get_compiler(using).as_sql()
         sql = _SUSPECTS.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
         with force_index(self.index_name, using), connection.cursor() as cursor:
-            cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(limit, connection)] * 3])
+            cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(future_from, connection)] * 3])
             suspects = [UUID(str(pk)) for (pk,) in cursor.fetchall()]
             ends = list(jobs.values_list(*columns)[SCAN_BATCH_SIZE - 1 : SCAN_BATCH_SIZE])
         return suspects, list(self._ranges_after(ends[0], using)) if ends else []
 
     def _ranges_after(self, end: tuple[Any, ...], using: str) -> Iterator[Self]:
-        """Yield the ranges after a job, the nearest last. One query with OR would read from the start."""
+        """Yield the ranges that together cover the index after the position ``end``, the nearest last.
+
+        A single query with OR would read the index from its start.
+        """
         equal = self.equal
         for place, (by, value) in enumerate(zip(self.order, end, strict=True)):
             column = by.lstrip("-")
             rest = partial(self._replace, order=self.order[place:], equal=equal)
             if column == "lane" and value is None:
-                # Skip the queue's other children: PostgreSQL has the lanes before them, and MySQL after.
+                # Jobs without a lane wait for parents, and need no check. PostgreSQL sorts a queue's lanes
+                # before these jobs, but MySQL after them, so on MySQL the lanes are still to come.
                 if not connections[using].features.nulls_order_largest:
                     yield rest(beyond=Q(lane__isnull=False))
                 return
@@ -245,9 +260,12 @@ class _IndexRange(NamedTuple):
 
 
 def _initial_ranges(using: str) -> list[_IndexRange]:
-    """Return the ranges of the jobs in lanes and of the ready jobs. A child is corrected once it is ready."""
+    """Return the index ranges that a pass checks: the jobs in lanes, and the ready jobs.
+
+    A job that waits for a parent is corrected once it is ready.
+    """
     waiting = waiting_jobs(using)
-    if connections[using].vendor == "sqlite":  # where that index has no children
+    if connections[using].vendor == "sqlite":  # on SQLite, ``backwave_waiting`` has only jobs with a lane
         waiting = waiting.filter(lane__isnull=False)
     return [
         _IndexRange("backwave_waiting", waiting, ("queue", "lane", "-priority", "due_at", "id")),

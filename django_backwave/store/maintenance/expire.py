@@ -1,4 +1,4 @@
-"""Ends each lease that ran out or whose worker died exactly once (G2, G6), and cancels expired jobs."""
+"""Ends the leases that ran out or whose worker died, each exactly once (G2, G6), and cancels expired jobs."""
 
 from __future__ import annotations
 
@@ -75,8 +75,8 @@ def lapsed_attempts(*, using: str) -> list[AttemptKey]:
 
 def expired_job_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the queries for the jobs that ``expire_waiting`` would cancel."""
-    # PostgreSQL may read all lanes for a query on WAITING alone. Other databases need one query per state,
-    # because their index is ordered within each state.
+    # On PostgreSQL, query both states together: for WAITING alone it may read all jobs in lanes. On other
+    # databases, query each state separately, because their index is sorted by expiry only within a state.
     return [
         Job.objects.using(using).filter(state__in=states, expires_at__lte=at).order_by("expires_at")
         for states in ([(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)])
@@ -209,10 +209,12 @@ def _unreported_outcome(lease: Any, end: _EndReason, *, abandoned_before: bool) 
     """Return the outcome for an attempt that its worker never reported."""
     if lease.cancelled:
         return Released() if end is _EndReason.STOPPED else Abandoned(abandoned_before)
-    # Projects rely on max_attempts=1 to keep a handler from starting again after its lease has lapsed.
+    # After a shutdown, release the job without a failure. But if the worker didn't exit cleanly, a job with
+    # max_attempts=1 is not released: projects rely on that option to keep a handler from starting twice.
     if end is _EndReason.STOPPED or (lease.shut_down and lease.max_attempts > 1):
         return Released(cause=CUT_OFF_MESSAGE, message=CUT_OFF_MESSAGE)
-    # To workers of every release, an abandoned attempt means that a step may have run without a record.
+    # Record a job that was cut off during its steps as abandoned. That outcome tells workers of every release
+    # that a step may have run without being recorded.
     if lease.shut_down or lease.shut_down_in_steps:
         return Abandoned(abandoned_before, CUT_OFF_MESSAGE)
     return Abandoned(abandoned_before)
@@ -223,8 +225,8 @@ def _decide_for_lease(lease: Any, outcome: Abandoned | Released, *, jitter: floa
     decision = decide(outcome, numbers, jitter=jitter, unroutable_grace=0.0)
     if not lease.cancelled:
         return decision
-    # The job becomes CANCELLED, but the attempt keeps its outcome. If the old worker still sends a report, it
-    # would mistake a cancelled attempt in the history for its own write.
+    # The job becomes CANCELLED, but the attempt's row stays abandoned or released. If that row said
+    # "cancelled", a late report from the old worker would be mistaken for one that was already written.
     return apply_cancel_request(decision)
 
 

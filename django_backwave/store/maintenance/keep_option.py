@@ -27,23 +27,27 @@ from django_backwave.store.maintenance import retention
 #: Every job is kept at least this long, so that a caller that waits or polls for its result can read it.
 MIN_KEEP_SECONDS = 60.0
 
-#: Each scan covers all jobs that became prunable within this time, which spans more than two prunes.
+#: Each scan covers all jobs that became prunable within this many seconds. Workers prune about every five
+#: minutes, so consecutive scans overlap.
 RECENT_SECONDS = 900.0
 
-#: The minimum seconds between two scans. With a backlog of other rows, a worker prunes every second.
+#: The minimum seconds between two scans. Without it, a worker that has a backlog of other rows to prune
+#: would repeat the scan every second.
 MIN_SCAN_INTERVAL = 60.0
 
-#: How long a key outlasts its job if ``KEEP_DONE`` is None: as long as an outbox keeps trying to deliver.
+#: How long a pruned job's key is kept if ``KEEP_DONE`` is None. An outbox retries a delivery for this long,
+#: and the key must still be there when a late delivery arrives.
 KEY_RETENTION_SECONDS = 7 * 24 * 3600.0
 
 type Cursors = dict[JobState, datetime]
 
 
 class KeepOptionPruner:
-    """One worker's scan for prunable jobs. No index has the names, so it reads by the jobs' finish times.
+    """Deletes the succeeded jobs whose ``keep`` time is over, one batch per ``prune_next_batch()``.
 
-    Each scan reads all recently succeeded jobs, and continues through a part of the older ones. The older
-    jobs include parents whose children took long, and jobs that succeeded before they had ``keep``.
+    No index has the job names, so jobs are read by finish time. Each scan reads all recently succeeded jobs,
+    and some of the older ones. The older jobs include parents whose children took long, and jobs that
+    succeeded before they had ``keep``.
     """
 
     def __init__(self) -> None:
@@ -51,44 +55,44 @@ class KeepOptionPruner:
         self._with_backlog: set[float] = set()
         self._began_at: datetime | None = None
 
-    def step(self, keeps: Mapping[str, float], *, keep_done: float | None, using: str) -> bool:
-        """Delete a batch, and return whether there may be more. ``keeps`` has the seconds by job name."""
-        if not keeps:
+    def step(self, keep_by_name: Mapping[str, float], *, keep_done: float | None, using: str) -> bool:
+        """Delete a batch, and return whether there may be more. ``keep_by_name`` is in seconds."""
+        if not keep_by_name:
             return False
         at, more = clock.read(using), False
         begins = self._began_at is None or abs((at - self._began_at).total_seconds()) >= MIN_SCAN_INTERVAL
         self._began_at = at if begins else self._began_at
-        for keep, names in _names_by_keep_seconds(keeps).items():
+        for keep, names in _names_by_keep_seconds(keep_by_name).items():
             delete = partial(
                 _prune_batch,
                 names,
                 keep,
                 keep_done=keep_done,
-                looks=retention.MAX_WINDOWS,
+                max_pages=retention.MAX_WINDOWS,
                 at=at,
                 using=using,
             )
             recent = self._recent[keep]
             if begins:
                 recent.setdefault(JobState.SUCCEEDED, clock.add_seconds(at, -keep - RECENT_SECONDS))
-            if recent and delete(past=recent)[1]:
+            if recent and delete(cursors=recent)[1]:
                 recent.clear()
             if begins or keep in self._with_backlog:
                 self._with_backlog.discard(keep)
-                if delete(past=self._older[keep])[0] > retention.BATCH_SIZE // 2:
+                if delete(cursors=self._older[keep])[0] > retention.BATCH_SIZE // 2:
                     self._with_backlog.add(keep)
             more |= bool(recent) or keep in self._with_backlog
         return more
 
 
 def prune(
-    keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
+    keep_by_name: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
 ) -> int:
     """Delete all jobs whose ``keep`` time is over, in batches, and return how many."""
     at, total = clock.read(using), 0
-    for keep, names in _names_by_keep_seconds(keeps).items():
+    for keep, names in _names_by_keep_seconds(keep_by_name).items():
         delete = partial(
-            _prune_batch, names, keep, keep_done=keep_done, queues=queues, past={}, at=at, using=using
+            _prune_batch, names, keep, keep_done=keep_done, queues=queues, cursors={}, at=at, using=using
         )
         while count := delete()[0]:
             total += count
@@ -96,9 +100,9 @@ def prune(
 
 
 def count_prunable(
-    keeps: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
+    keep_by_name: Mapping[str, float], *, keep_done: float | None, queues: Collection[str] = (), using: str
 ) -> int:
-    """Return how many jobs ``prune`` would delete after the usual prune."""
+    """Return how many jobs this module's ``prune`` would delete, if ``retention.prune`` has run before."""
     at, jobs = clock.read(using), Job.objects.using(using).filter(state=SUCCEEDED)
     if keep_done is not None:
         usual = clock.add_seconds(at, -min(keep_done, retention.MAX_KEEP_SECONDS))
@@ -107,23 +111,25 @@ def count_prunable(
         jobs.filter(
             _prunable_condition(names, queues, using), finished_at__lt=clock.add_seconds(at, -keep)
         ).count()
-        for keep, names in _names_by_keep_seconds(keeps).items()
+        for keep, names in _names_by_keep_seconds(keep_by_name).items()
     )
 
 
-def _names_by_keep_seconds(keeps: Mapping[str, float]) -> dict[float, list[str]]:
+def _names_by_keep_seconds(keep_by_name: Mapping[str, float]) -> dict[float, list[str]]:
     names = defaultdict[float, list[str]](list)
-    for name, keep in keeps.items():
+    for name, keep in keep_by_name.items():
         names[max(keep, MIN_KEEP_SECONDS)].append(name)
     return names
 
 
 def _prunable_condition(names: Collection[str], queues: Collection[str], using: str) -> Q:
-    """Return the condition that a job has or delivers one of the names, and that nothing references it."""
+    """Return the condition that an unreferenced job has one of these names, or delivers such a job."""
     # A delivery's argument is the JSON text of its job, so the quotes around the name are escaped.
-    spelled = (encode_json(encode_json({"name": name})[1:-1])[1:-1] for name in names)
-    carries = Q(*(Contains(select_raw_text("payload"), each) for each in spelled), _connector=Q.OR)
-    named = Q(name__in=names) | (Q(name=DELIVER) & carries)
+    escaped_names = (encode_json(encode_json({"name": name})[1:-1])[1:-1] for name in names)
+    delivers_name = Q(
+        *(Contains(select_raw_text("payload"), each) for each in escaped_names), _connector=Q.OR
+    )
+    named = Q(name__in=names) | (Q(name=DELIVER) & delivers_name)
     return named & retention.in_queues(queues) & retention.is_unreferenced(using)
 
 
@@ -134,13 +140,13 @@ def _prune_batch(
     *,
     keep_done: float | None,
     queues: Collection[str] = (),
-    past: Cursors,
-    looks: int | None = None,
+    cursors: Cursors,
+    max_pages: int | None = None,
     at: datetime,
     using: str,
 ) -> tuple[int, bool]:
-    """Return how many jobs were deleted, and whether to stop because too many deletes have failed."""
-    failures = retention.PruneFailures(None if looks is None else retention.MAX_REFUSALS)
+    """Delete a batch of jobs; return how many, and whether to stop because too many deletes have failed."""
+    failures = retention.PruneFailures(None if max_pages is None else retention.MAX_REFUSALS)
     keys_for = (
         min(KEY_RETENTION_SECONDS if keep_done is None else keep_done, retention.MAX_KEEP_SECONDS) - keep
     )
@@ -149,7 +155,15 @@ def _prune_batch(
     )
     end, condition = clock.add_seconds(at, -keep), _prunable_condition(names, queues, using)
     count = retention.prune_state(
-        JobState.SUCCEEDED, end, condition, retention.BATCH_SIZE, past, looks, failures, using, before_delete
+        JobState.SUCCEEDED,
+        end,
+        condition,
+        retention.BATCH_SIZE,
+        cursors,
+        max_pages,
+        failures,
+        using,
+        before_delete,
     )
     return count, failures.should_stop
 
@@ -157,7 +171,8 @@ def _prune_batch(
 def _record_pruned_successes(ids: list[UUID], *, at: datetime, keys_until: datetime, using: str) -> None:
     """Record that locked jobs have succeeded, and keep their keys for as long as those of other jobs.
 
-    A key records its latest enqueue, so that an earlier enqueue from an outbox can't bring back old work.
+    The key's row records its latest enqueue. It is needed to reject an older enqueue that an outbox delivers
+    late, which would otherwise run outdated work.
     """
     rows = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
     jobs = list(rows.only("name", "queue", "key", "generation", "enqueued_at").readable())

@@ -46,21 +46,23 @@ MAX_KEEP_SECONDS = 1000 * 365 * 24 * 3600.0
 #: The most batches of jobs that one prune skips because other rows protect them.
 MAX_SKIPPED_BATCHES = 10
 
-#: The old jobs that one statement searches, and the statements that a worker sends for each state. The search
-#: is bounded because jobs that other apps protect are never deleted, and there may be millions.
+#: A worker's prune searches at most ``MAX_PAGES`` pages of ``PAGE_SIZE`` old jobs per state. The search is
+#: bounded because jobs that other apps' foreign keys protect are never deleted, and there may be millions.
 WINDOW_SIZE = 2000
 MAX_WINDOWS = 20
 
 #: If deleting a whole batch fails, its jobs are retried in groups of this size.
 RETRY_BATCH_SIZE = 25
 
-#: How long a prune waits for a lock on rows of other apps. It gives up before deadlock detection starts.
+#: How long a prune waits for a lock on rows of other apps. It is short, so that the prune gives up before
+#: the database's deadlock detection could abort the other app's transaction.
 LOCK_WAIT_SECONDS = 0.2
 
 #: A prune stops after this many lock timeouts, because its worker can't claim or settle meanwhile.
 MAX_LOCK_TIMEOUTS = 5
 
-#: A worker's prune stops after this many refused deletes: an unknown table may point at every old job.
+#: A worker's prune stops after this many deletes have failed on a foreign key. A table that Django doesn't
+#: know may reference every old job, and then all deletes would fail.
 MAX_REFUSALS = 300
 
 #: Called with the ids of locked jobs, in the transaction that then deletes them.
@@ -115,16 +117,16 @@ def prune(
     attempts are deleted in the same transaction. Other apps' foreign keys to Job follow their own
     ``on_delete``, and a protected job stays. Keys remember how their last job ended.
 
-    ``past``: the cursor for each state. It is updated in place for the next prune, and is reset after the
-    last old job. ``looks``: the most windows to search per state; None searches until ``limit`` or the end.
-    ``spared``: the job names whose succeeded jobs are left to ``keep_option.py``.
+    ``past``: for each state, the finish time after which to continue. It is updated in place for the next
+    prune, and is reset after the last old job. ``looks``: the most pages of ``PAGE_SIZE`` jobs to search per
+    state, or None for no bound. ``spared``: the job names whose succeeded jobs ``keep_option.py`` prunes.
     """
     past = {} if past is None else past
     at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MAX_REFUSALS)
     deletable = _is_deletable(at, using) & in_queues(queues)
     for state, end in _cutoffs_by_state(keep_done, keep_dead, at):
         old = Job.objects.using(using).filter(state=state.value, finished_at__lt=end)
-        # ORDER BY forces the index.
+        # Skip a state without old jobs. The ORDER BY makes the database use the index on ``finished_at``.
         if not old.order_by(timestamp_order("finished_at")).values_list("state")[:1]:
             continue
         if state is not JobState.SUCCEEDED:
@@ -137,42 +139,44 @@ def prune(
 
 def prune_state(
     state: JobState,
-    end: datetime,
+    cutoff: datetime,
     condition: Q,
     limit: int,
-    past: dict[JobState, datetime],
-    looks: int | None,
+    cursors: dict[JobState, datetime],
+    max_pages: int | None,
     failures: PruneFailures,
     using: str,
     before_delete: BeforeDelete = None,
 ) -> int:
-    """Delete up to ``limit`` matching jobs of one state that ended before ``end``, a window at a time."""
+    """Delete up to ``limit`` matching jobs of one state that ended before ``end``, and return how many."""
     count = 0
-    kept: list[UUID] = []
-    for _ in repeat(None) if looks is None else range(looks):
-        old = Q(state=state.value, finished_at__lt=end)
-        if state in past:
-            old &= Q(finished_at__gt=past[state])
-        window_end = _window_end(old, using)
-        window = old if window_end is None else old & Q(finished_at__lte=window_end)
-        count += _delete_batch(window & condition, limit - count, kept, failures, before_delete, using=using)
+    tried_ids: list[UUID] = []
+    for _ in repeat(None) if max_pages is None else range(max_pages):
+        old = Q(state=state.value, finished_at__lt=cutoff)
+        if state in cursors:
+            old &= Q(finished_at__gt=cursors[state])
+        page_end = _window_end(old, using)
+        page = old if page_end is None else old & Q(finished_at__lte=page_end)
+        count += _delete_batch(
+            page & condition, limit - count, tried_ids, failures, before_delete, using=using
+        )
         if failures.should_stop:
             if failures.at is not None:
-                past[state] = to_utc(failures.at)
+                cursors[state] = to_utc(failures.at)
             break
         if count == limit:
             break
-        if window_end is None:
-            past.pop(state, None)
+        if page_end is None:
+            cursors.pop(state, None)
             break
-        past[state] = window_end
-        if len(kept) >= MAX_SKIPPED_BATCHES * limit:
+        cursors[state] = page_end
+        if len(tried_ids) >= MAX_SKIPPED_BATCHES * limit:
             break
     return count
 
 
 def _window_end(old: Q, using: str) -> datetime | None:
-    """Return the finish time of the last job in the first window, or None if the window is not full."""
+    """Return the finish time of the ``PAGE_SIZE``-th oldest matching job, or None if there are fewer."""
     ends = Job.objects.using(using).filter(old).order_by(timestamp_order("finished_at"))
     last = ends.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE]
     return next((to_utc(at) for at in last if at is not None), None)
@@ -214,7 +218,10 @@ def _prunable_conditions(
 def _has_no_own_retention(
     state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime
 ) -> Q:
-    """Return the condition that no other retention applies: ``keep``, or ``keep_dead`` if discarded."""
+    """Return the condition that a job has no special retention time that still protects it.
+
+    Succeeded jobs with the ``keep`` option are pruned separately, and discarded jobs also get ``keep_dead``.
+    """
     if state is JobState.SUCCEEDED and spared:
         return ~Q(name__in=spared)
     if state is not JobState.CANCELLED:
@@ -227,7 +234,10 @@ def _has_no_own_retention(
 def _cutoffs_by_state(
     keep_done: float | None, keep_dead: float | None, at: datetime
 ) -> Iterator[tuple[JobState, datetime]]:
-    """Yield each state with its cutoff time. A query for one state gets the oldest jobs without a sort."""
+    """Yield each state with the finish time before which its jobs may be deleted.
+
+    States are queried one by one, because the index then returns the oldest jobs without a sort.
+    """
     for states, keep in ((_DONE, keep_done), (_DEAD, keep_dead)):
         for state in states if keep is not None else ():
             yield state, clock.add_seconds(at, -min(keep or 0.0, MAX_KEEP_SECONDS))
@@ -247,7 +257,8 @@ def is_unreferenced(using: str) -> Q:
         .alias(state=job_column("child_id"))
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
-    # PostgreSQL estimates a plain IS NULL as rare, and would then check and sort all old jobs.
+    # "No such latch exists" is written with CASE. PostgreSQL would estimate that a plain IS NULL rarely
+    # holds, and would then check and sort all old jobs.
     free = ~Q(Exact(Case(When(IsNull(any_latch_id(needed, "parent_id"), True), then=0), default=1), 1))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
@@ -257,21 +268,29 @@ def is_unreferenced(using: str) -> Q:
 
 
 def _delete_batch(
-    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, before_delete: BeforeDelete, *, using: str
+    old: Q,
+    limit: int,
+    tried_ids: list[UUID],
+    failures: PruneFailures,
+    before_delete: BeforeDelete,
+    *,
+    using: str,
 ) -> int:
     """Delete the oldest jobs, and skip those that other rows protect.
 
-    Only a failed delete shows that a job is protected. Tried jobs are added to ``kept``, and not tried again.
+    Only a failed delete shows that a job is protected. Tried jobs are added to ``tried_ids``, to be skipped.
     """
     count = 0
     for _ in range(MAX_SKIPPED_BATCHES):
         wanted = limit - count
-        ended = Job.objects.using(using).filter(old).exclude(pk__in=kept).order_by("finished_at")[:wanted]
+        ended = (
+            Job.objects.using(using).filter(old).exclude(pk__in=tried_ids).order_by("finished_at")[:wanted]
+        )
         ids, deleted = _lock_and_delete(ended, old, failures, before_delete, using)
         count += deleted
         if deleted == wanted or len(ids) < wanted:
             break
-        kept += ids
+        tried_ids += ids
     return count
 
 
@@ -302,10 +321,11 @@ def _lock_and_delete(
                     before_delete(leaving)
                 return ids, _delete_locked_jobs(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
-        # InnoDB detects a deadlock before any timeout. Two prunes can deadlock, because a DELETE may scan a
-        # small table and wait for the other's rows. That aborts a caller's transaction, so then re-raise.
-        gave_way = is_lock_timeout(error) or (is_deadlock(error) and not needs_commit(connections[using]))
-        if not (isinstance(error, IntegrityError) or gave_way):
+        # Treat a deadlock like a lock timeout: on InnoDB two prunes can deadlock, because a DELETE may scan a
+        # small table and wait for the other's rows. But a deadlock aborts the whole transaction, so re-raise
+        # it if the caller has a transaction open.
+        was_blocked = is_lock_timeout(error) or (is_deadlock(error) and not needs_commit(connections[using]))
+        if not (isinstance(error, IntegrityError) or was_blocked):
             raise
         failures.record_error(error, ids, using)
         size = RETRY_BATCH_SIZE if len(ids) > RETRY_BATCH_SIZE else 1
@@ -327,10 +347,10 @@ def _delete_locked_jobs(old: Q, ids: list[UUID], using: str) -> int:
 
 
 def record_early_prune(keep: float, *, queues: Collection[str], using: str, now: datetime) -> None:
-    """Record that jobs are pruned earlier than the settings say, so a missing job may have been enqueued.
+    """Record a prune that keeps jobs for only ``keep`` seconds, less than ``resolve()`` relies on.
 
-    The record gets the latest deadline of any plain enqueue whose job may be pruned, and is kept as long as
-    an operation with that deadline.
+    After such a prune, a missing job no longer proves that its enqueue failed. The record is an ``Operation``
+    row with the latest deadline of any enqueue whose job may be pruned, and expires like other such rows.
     """
     if keep < DEFAULT_DEADLINE_SECONDS + REMEMBER_SECONDS:
         deadline = clock.add_seconds(now, DEFAULT_DEADLINE_SECONDS - keep)
@@ -348,7 +368,7 @@ def prune_workers(*, using: str, now: datetime | None = None) -> int:
 
 
 def prune_operations(*, limit: int = BATCH_SIZE, using: str, now: datetime | None = None) -> int:
-    """Delete up to ``limit`` operations whose deadline was over a day ago; return how many."""
+    """Delete up to ``limit`` records of prepared enqueues whose deadline is a day old; return how many."""
     end = clock.add_seconds(clock.read(using, now), -REMEMBER_SECONDS)
     old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable()
     with write_transaction(using):
@@ -364,7 +384,7 @@ def prune_operations(*, limit: int = BATCH_SIZE, using: str, now: datetime | Non
 def prune_keys(
     *, limit: int = BATCH_SIZE, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
-    """Delete up to ``limit`` keys of which no job is left and whose window is over; return how many."""
+    """Delete up to ``limit`` keys that have no job left and whose ``unique_for`` is over; return how many."""
     at = clock.read(using, now)
     count = 0
     # Query one state at a time, so that the index returns the keys in order of ``forget_at`` without a sort.
@@ -380,7 +400,7 @@ def prune_idle_keys(
 ) -> int:
     """Delete all keys that no enqueue has used for ``idle_for`` seconds, in batches; return how many.
 
-    As in ``prune_keys``, a key must have no jobs left. If its window has an end, that must have passed.
+    As in ``prune_keys``, a key must have no jobs left. If its ``unique_for`` has an end, it must have passed.
     """
     idle = _is_idle_key(idle_for, clock.read(using, now)) & in_queues(queues)
     count, rest = 0, Q()

@@ -1,4 +1,4 @@
-"""One read that tells a sweep which of its parts have anything to do. Usually none has."""
+"""Checks in one query which of a sweep's tasks have work to do. Usually none has, so this saves queries."""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -9,20 +9,20 @@ from django.db.models import Expression, QuerySet
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_select
 
-#: Takes the database's time and an alias, and returns the queries that find work for one part of the sweep.
-#: The queries are compiled once, so they must depend on nothing else.
+#: Takes the database's time and an alias, and returns queries that have rows if one task of the sweep has
+#: work. The queries are compiled once, so they must depend on nothing else.
 type Finder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
 
 
 class PrecheckResult(NamedTuple):
-    """The finders whose queries returned a row, and the database's time."""
+    """The sweep's tasks that have work, identified by their query functions, and the database's time."""
 
     due: set[Finder]
     at: datetime
 
 
 def find_pending_work(finders: Sequence[Finder], *, using: str) -> PrecheckResult:
-    """Run all finders' queries in one statement, and return the finders that have work."""
+    """Run the queries of all ``finders`` in one statement; return the finders whose queries have rows."""
     time = clock.time_column_sql(using) or "NULL"
     [(at, *found)] = _select_has_work(
         clock.statement_time(using), finders=tuple(finders), time=time, using=using
@@ -33,7 +33,7 @@ def find_pending_work(finders: Sequence[Finder], *, using: str) -> PrecheckResul
 
 @compiled.cached_statement
 def _select_has_work(at: Expression, *, finders: tuple[Finder, ...], time: str, using: str) -> Statement:
-    # Not EXISTS, which drops the ORDER BY that makes each query use its index.
+    # Select each query's first row. EXISTS would drop the ORDER BY that makes the query use its index.
     firsts = [
         [compile_select(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders
     ]

@@ -20,9 +20,10 @@ class Session(NamedTuple):
     certain: bool  # False where the server doesn't say who holds the lock
 
 
-# Transactions younger than a second are left out, because they are the normal work of workers and requests.
-# The age of another user's transaction may be hidden. It then ranks above those that only waited behind the
-# migration. An index build is not blocked by a reader's lock, but by every old snapshot in the database.
+# Finds the oldest session that blocks a change of the table. For an index build, that is any session with an
+# old snapshot or a write lock. Transactions younger than a second are normal traffic, and are left out.
+# PostgreSQL may hide the age of another user's transaction. It then counts as two seconds old, so that it
+# ranks above sessions that only queued behind the migration.
 _POSTGRES = """
     SELECT a.pid, a.usename::text,
            COALESCE(NULLIF(a.application_name, ''), NULLIF(a.backend_type, 'client backend')),
@@ -39,7 +40,7 @@ _POSTGRES = """
 
 _AGE = "TIMESTAMPDIFF(SECOND, x.trx_started, CONVERT_TZ(NOW(), @@SESSION.time_zone, 'SYSTEM'))"
 
-# MySQL records who holds a table's lock; MariaDB does so only if its performance schema is switched on.
+# Finds the session that holds the table's lock. MariaDB records that only with its performance schema on.
 _MYSQL_HOLDER = f"""
     SELECT t.processlist_id, t.processlist_user, NULL, t.processlist_host, {_AGE} AS age, true
       FROM performance_schema.metadata_locks l

@@ -11,7 +11,7 @@ from django_backwave.store.database.errors import is_missing_from_schema
 
 
 def start_explaining(*, migrated: str) -> None:
-    """Until ``stop_explaining``, add the remedy to an error about a table or a column of this app."""
+    """Add a note on how to fix it to each error about a missing BackWave table or column, from now on."""
     stop_explaining(migrated=migrated)  # an earlier run that failed has left its wrappers in place
     for connection in _connections_to_wrap(migrated):
         # Insert at the front, because Django removes the last wrapper when an ``execute_wrapper()`` ends.
@@ -28,7 +28,10 @@ def stop_explaining(*, migrated: str) -> None:
 
 
 def _connections_to_wrap(migrated: str) -> set[Any]:
-    """Return all initialized connections too: the system checks have made the one for the jobs' database."""
+    """Return the connection that is being migrated, and all others that this thread has initialized.
+
+    Those include the connection to the jobs' database, which the system checks have already used.
+    """
     return {connections[migrated], *connections.all(initialized_only=True)}
 
 
@@ -41,7 +44,8 @@ class _MissingTableExplainer:
             return run(sql, params, many, context)
         except DatabaseError as error:
             remedy = self._remedy(context["connection"].alias)
-            # On SQLite, Django raises a second error while it leaves the migration, and prints that last.
+            # On SQLite, Django raises a second error while it leaves the failed migration. That error is
+            # printed last, so it gets the note too.
             is_follow_up = remedy in getattr(error.__cause__, "__notes__", ())
             if is_follow_up or ("django_backwave_" in str(sql) and is_missing_from_schema(error)):
                 error.add_note(remedy)

@@ -3,7 +3,8 @@
 Such a migration depends on the BackWave migration that was the latest when it was written, but enqueues with
 today's code. Under Celery it has no such dependency at all, because its ``delay()`` once needed no table.
 
-The dependencies exist only for one run. ``run_before`` would make each older database's history inconsistent.
+The added dependencies last for one run only. Declaring them with ``run_before`` would make Django reject the
+migration history of each existing database as inconsistent.
 """
 
 import sys
@@ -18,26 +19,30 @@ _APP = "django_backwave"
 
 
 def put_backwave_migrations_first(plan: list[tuple[Migration, bool]]) -> None:
-    """Change the dependencies of the running ``migrate``, and add to its ``plan`` what they now require."""
+    """Make the running ``migrate`` apply BackWave's migrations before the project's data migrations.
+
+    This adds dependencies to the migration graph, and appends to ``plan`` any migrations that they require.
+    """
     forwards = [one for one, backwards in plan if not backwards]
     data_migrations = [(one.app_label, one.name) for one in forwards if _may_enqueue(one)]
     if not data_migrations or (executor := _applying_executor()) is None:
         return
     graph = executor.loader.graph
-    all_need_ours = conf.has_celery() and any(one.app_label == _APP for one in forwards)
+    all_need_backwave = conf.has_celery() and any(one.app_label == _APP for one in forwards)
     for latest in graph.leaf_nodes(_APP):
         if latest in executor.loader.applied_migrations:
             continue
-        before_ours = set(graph.forwards_plan(latest))  # a project's migration may have ``run_before``
-        after_ours = [
+        # Project migrations with ``run_before`` may have to precede BackWave's, so those must stay first.
+        before_backwave = set(graph.forwards_plan(latest))
+        after_backwave = [
             key
             for key in data_migrations
-            if key not in before_ours
-            and (all_need_ours or any(app_label == _APP for app_label, _ in graph.forwards_plan(key)))
+            if key not in before_backwave
+            and (all_need_backwave or any(app_label == _APP for app_label, _ in graph.forwards_plan(key)))
         ]
-        for key in after_ours:
+        for key in after_backwave:
             graph.add_dependency(graph.nodes[key], key, latest)
-        if after_ours:
+        if after_backwave:
             plan.extend([step for step in executor.migration_plan([latest]) if step not in plan])
 
 

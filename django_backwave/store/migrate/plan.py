@@ -20,17 +20,19 @@ from django_backwave.store.migrate.statements import StatementSender
 def adapt_migrations(
     plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]
 ) -> None:
-    """Prepare the migrations of this app that a plan applies. ``report`` gets a line for each delay.
+    """Make BackWave's migrations in ``plan`` wait only briefly for locks, and retry. ``report`` logs delays.
 
     Migrations run unchanged in three cases: for a new installation, whose tables nobody uses yet; on SQLite,
     where readers block nobody; and in a transaction, which would keep each lock while it waits for the next.
     """
-    ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
+    backwave_migrations = [
+        one for one, backwards in plan if one.app_label == "django_backwave" and not backwards
+    ]
     if not has_row_locks(using) or needs_commit(connections[using]):
         return
-    if any(not one.dependencies and not _was_partly_applied(one, using) for one in ours):
+    if any(not one.dependencies and not _was_partly_applied(one, using) for one in backwave_migrations):
         return
-    for migration in ours:
+    for migration in backwave_migrations:
         sender = StatementSender(
             str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report
         )
@@ -42,13 +44,16 @@ def adapt_migrations(
 def _was_partly_applied(first: Migration, using: str) -> bool:
     """Whether an interrupted run left tables of the first migration, as it does on MariaDB and MySQL.
 
-    Tables with other columns don't count. Skipping their creation would record a schema that doesn't exist.
+    Tables whose columns differ from the migration's don't count. If their creation were skipped, the
+    migration would be recorded as applied although its schema doesn't exist.
     """
     connection = connections[using]
     if connection.features.can_rollback_ddl:
         return False
-    made = {f"{first.app_label}_{one.name_lower}" for one in first.operations if isinstance(one, CreateModel)}
-    if not (there := made.intersection(connection.introspection.table_names())):
+    created = {
+        f"{first.app_label}_{one.name_lower}" for one in first.operations if isinstance(one, CreateModel)
+    }
+    if not (existing := created.intersection(connection.introspection.table_names())):
         return False
     models = first.mutate_state(ProjectState()).apps.get_models()
     with connection.cursor() as cursor:
@@ -56,7 +61,7 @@ def _was_partly_applied(first: Migration, using: str) -> bool:
         return all(
             {column.name for column in describe(options.db_table)} == {one.column for one in options.fields}
             for options in (model._meta for model in models)
-            if options.db_table in there
+            if options.db_table in existing
         )
 
 

@@ -28,8 +28,8 @@ from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.database.transactions import is_behind_pooler
 from django_backwave.store.migrate.blockers import describe_remedy, describe_session, find_blocker
 
-#: How long a statement waits for its lock. PostgreSQL cancels a blocking autovacuum only after one second,
-#: and MySQL accepts only whole seconds.
+#: How long a statement waits for its lock. On PostgreSQL this exceeds the one second after which the server
+#: cancels a blocking autovacuum. MySQL accepts only whole seconds.
 POSTGRES_WAIT_SECONDS = 1.2
 MYSQL_WAIT_SECONDS = 1
 
@@ -50,7 +50,7 @@ _INVALID_INDEX = """
 
 
 class StatementSender:
-    """An execute wrapper for one migration. ``timeout``: the seconds after which a statement gives up."""
+    """An execute wrapper that sends DDL with short lock waits, and retries for up to ``timeout`` seconds."""
 
     def __init__(self, migration: str, *, using: str, timeout: float, report: Callable[[str], None]) -> None:
         self._migration = migration
@@ -87,7 +87,7 @@ class StatementSender:
         return None
 
     def _send_with_retries(self, send: Callable[[str], None], sql: str, table: str) -> None:
-        """Retry a statement until it gets its lock. Only waiting counts towards the timeout, not working."""
+        """Retry a statement until it gets its lock. Its run time doesn't count towards the timeout."""
         postgres = is_postgres(self._using)
         wait = POSTGRES_WAIT_SECONDS if postgres else MYSQL_WAIT_SECONDS
         left, pause = self._timeout, FIRST_PAUSE
@@ -110,14 +110,14 @@ class StatementSender:
             left, pause = left - pause, min(2 * pause, LONGEST_PAUSE)
 
     def _build_index(self, send: Callable[[str], None], sql: str, name: str, table: str) -> None:
-        """Build a PostgreSQL index concurrently. That blocks no other session, so there is one long try."""
+        """Build a PostgreSQL index concurrently. Its wait blocks no other session, so it needs no retries."""
         if session := find_blocker(table, index=True, using=self._using):
             self._report(f"Index {name} waits for {describe_session(session)}. That blocks nobody.")
         limits = {
             "lock_timeout": min(_MAX_TIMEOUT_MILLIS, round(self._timeout * 1000) or 1),
             "statement_timeout": 0,
         }
-        # A pooler would hand the session, with these settings, to its other clients.
+        # Behind a connection pooler, leave the timeouts alone: other clients would inherit the session.
         pooled = is_behind_pooler(connections[self._using])
         try:
             with nullcontext() if pooled else _session_settings(limits, self._using):
@@ -158,7 +158,8 @@ def _drop_if_invalid(name: str, table: str, using: str) -> None:
             try:
                 cursor.execute(f"DROP INDEX CONCURRENTLY {row[0]}")
             except InternalError:
-                # The server continues the build of a killed client. If that build succeeds, the drop fails.
+                # The server may still have been building the index for a killed client. If that build has
+                # succeeded, the drop fails, but the index is valid and nothing is wrong.
                 if invalid():
                     raise
 
@@ -186,7 +187,7 @@ def _mysql_short_lock_wait(using: str) -> Iterator[None]:
 
 @contextmanager
 def _session_settings(settings: Mapping[str, int], using: str) -> Iterator[None]:
-    """Change settings of the session, and restore them for the migrations of other apps."""
+    """Change database session settings within the block. Restore them afterwards, for later migrations."""
     ask = "SHOW {}" if is_postgres(using) else "SELECT @@SESSION.{}"
     before = {}
     with connections[using].cursor() as cursor:

@@ -37,7 +37,7 @@ BATCH_SIZE = 1000
 #: The most rows that one step reads.
 WINDOW_SIZE = 20_000
 
-#: A count stops after this many matching jobs, or after this many windows.
+#: A count stops after this many matching jobs, or after reading this many pages of ``PAGE_SIZE`` rows.
 MAX_COUNTED = 10_000
 MAX_WINDOWS = 25
 
@@ -49,7 +49,7 @@ type IdFilter = Callable[[list[UUID]], list[UUID]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchResult:
-    """The result for each job of a step, and where the next step starts; None if all is done."""
+    """The result for each job of one batch. ``before``: where the next batch starts; None at the end."""
 
     results: Mapping[UUID, Enum]
     before: UUID | None
@@ -89,17 +89,20 @@ def requeue_step(
     """Requeue a batch of the matching jobs that may be requeued. ``state`` restricts them to one state."""
     requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
     matching &= ~DISCARDED
-    if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
+    # A UUID with a version is a job id, which release 0.1 returned as ``before``. Continue by id, as it did.
+    if before is not None and before.version is not None:
         return _run_batch_by_id(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
     ids, end = _next_ended_batch(matching, _selected_states(state, REQUEUEABLE), before, using)
     remaining = _yet_to_requeue(matching, state, _from_bookmark(before), using)
     ids = list(dict.fromkeys([*_ancestors_to_requeue(ids, remaining), *ids]))
     ids = list(dict.fromkeys([*_cancelled_in_sequences(ids, remaining), *ids]))
     results: dict[UUID, Enum] = {}
-    unasked = _matching_ids(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
+    cancelled_directly = _matching_ids(
+        Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ()
+    )
     for batch in batched(ids, BATCH_SIZE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
-    _warn_of_cancelled([id for id in unasked if results.get(id) is RequeueResult.REQUEUED], using)
+    _warn_of_cancelled([id for id in cancelled_directly if results.get(id) is RequeueResult.REQUEUED], using)
     return BatchResult(results=results, before=end)
 
 
@@ -128,13 +131,13 @@ def _selected_states(state: JobState | None, among: Collection[JobState]) -> lis
 def _next_ended_batch(
     matching: Q, states: list[JobState], before: UUID | None, using: str
 ) -> tuple[list[UUID], UUID | None]:
-    """Return a batch of the matching jobs that ended before a bookmark, and the next bookmark."""
-    parts, end = next(_ended_windows(states, _from_bookmark(before), using))
-    parts = [part.filter(matching) for part in parts]
-    # Jobs with the same finish time go into the same step, because the bookmark can't tell them apart.
-    if (full := _nth_latest_end(parts, BATCH_SIZE)) is not None:
-        parts, end = [part.filter(finished_at__gte=full) for part in parts], full
-    ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    """Return a batch of the matching jobs that ended before the cursor ``before``, and the next cursor."""
+    querysets, end = next(_ended_windows(states, _from_bookmark(before), using))
+    querysets = [queryset.filter(matching) for queryset in querysets]
+    # Keep jobs with the same finish time in one batch, because the cursor is only a finish time.
+    if (full := _nth_latest_end(querysets, BATCH_SIZE)) is not None:
+        querysets, end = [queryset.filter(finished_at__gte=full) for queryset in querysets], full
+    ids = sorted((pk for queryset in querysets for pk in queryset.values_list("pk", flat=True)), reverse=True)
     return ids, None if end is None else _to_bookmark(end)
 
 
@@ -149,9 +152,11 @@ def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
         mistakes.warn("requeue_of_cancelled", name, text, about=pk)
 
 
-def _related_ids(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
-    batches = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, BATCH_SIZE))
-    return {id for batch in batches for id in batch.values_list(other, flat=True)}
+def _related_ids(
+    latches: QuerySet[Latch], ids: Iterable[UUID], match_column: str, result_column: str
+) -> set[UUID]:
+    batches = (latches.filter(**{f"{match_column}__in": batch}) for batch in batched(ids, BATCH_SIZE))
+    return {id for batch in batches for id in batch.values_list(result_column, flat=True)}
 
 
 def _matching_ids(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
@@ -196,7 +201,7 @@ def _ancestors_to_requeue(ids: list[UUID], jobs: QuerySet[Job]) -> list[UUID]:
 
 
 def initial_requeue_bookmark(*, using: str) -> UUID:
-    """Return the ``before`` bookmark that covers all jobs that have ended by now, and no later ones."""
+    """Return a ``before`` cursor that limits a bulk requeue to the jobs that have ended by now."""
     last = _nth_latest_end(_ended_jobs_by_state(sorted(REQUEUEABLE), using), 1) or clock.read(using)
     return _to_bookmark(last + _MICROSECOND)
 
@@ -211,7 +216,7 @@ STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
 def count(matching: Q, *, using: str) -> MatchCount:
     """Count the matching jobs, newest first, up to ``MAX_COUNTED``."""
     return _count_in_windows(
-        matching, (([window.order_by("-pk")], end) for window, end in _id_windows(None, using))
+        matching, (([page.order_by("-pk")], end) for page, end in _id_windows(None, using))
     )
 
 
@@ -230,7 +235,7 @@ def count_discardable(matching: Q, *, state: JobState | None = None, using: str)
 
 
 def _count_in_windows(
-    matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
+    matching: Q, pages: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
 ) -> MatchCount:
     number, examples, keyed = 0, list[UUID](), list[UUID]()
 
@@ -239,10 +244,10 @@ def _count_in_windows(
             number=min(number, MAX_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
         )
 
-    for seen, (parts, end) in enumerate(windows, start=1):
-        for part in (part.filter(matching) for part in parts):
-            found = part[: MAX_COUNTED + 1 - number].count()
-            ids = cast("Readable[Job]", part).only("pk").readable().values_list("pk", flat=True)
+    for seen, (querysets, end) in enumerate(pages, start=1):
+        for queryset in (queryset.filter(matching) for queryset in querysets):
+            found = queryset[: MAX_COUNTED + 1 - number].count()
+            ids = cast("Readable[Job]", queryset).only("pk").readable().values_list("pk", flat=True)
             examples += ids[: min(found, MAX_EXAMPLES - len(examples))]  # an empty slice costs no query
             keyed += ids.filter(key__isnull=False)[: found if with_keyed else 0]
             number += found
@@ -256,14 +261,14 @@ def _count_in_windows(
 def _run_batch_by_id(
     operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
 ) -> BatchResult:
-    window, end = next(_id_windows(before, using))
-    ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:BATCH_SIZE])
+    page, end = next(_id_windows(before, using))
+    ids = list(page.filter(matching).order_by("-pk").values_list("pk", flat=True)[:BATCH_SIZE])
     results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
     return BatchResult(results=results, before=ids[-1] if len(ids) == BATCH_SIZE else end)
 
 
 def _id_windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
-    """Yield the jobs below an id in windows, each with its lowest id if there may be more below."""
+    """Yield pages of the jobs with ids below ``before``, each with its lowest id (None for the last)."""
     while True:
         jobs = Job.objects.using(using)
         rest = jobs.all() if before is None else jobs.filter(pk__lt=before)
@@ -276,7 +281,7 @@ def _id_windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job]
 
 
 def _ended_jobs_by_state(states: list[JobState], using: str) -> list[QuerySet[Job]]:
-    """Return the jobs of each of these states, in the order of the index of finished jobs."""
+    """Return one queryset of jobs for each of these states, ordered by finish time, latest first."""
     jobs = Job.objects.using(using).order_by(timestamp_order("finished_at", descending=True))
     return [jobs.filter(state=each.value) for each in states]
 
@@ -284,7 +289,10 @@ def _ended_jobs_by_state(states: list[JobState], using: str) -> list[QuerySet[Jo
 def _ended_windows(
     states: list[JobState], before: datetime | None, using: str
 ) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
-    """Yield windows of the jobs that ended before a time, each with its earliest end if more follow."""
+    """Yield pages of the jobs that ended before a time, latest first.
+
+    A page is one queryset per state. It comes with its earliest finish time, or with None if it is the last.
+    """
     ended = _ended_jobs_by_state(states, using)
     while True:
         earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
@@ -292,15 +300,15 @@ def _ended_windows(
         ends = [jobs.values_list("finished_at", flat=True)[WINDOW_SIZE - 1 : WINDOW_SIZE] for jobs in rest]
         before = max((to_utc(at) for each in ends for at in each if at), default=None)
         if before is None:
-            # The last window also has the jobs that were ended by hand, and so have no finish time.
+            # The last page also has the jobs without a finish time, whose rows were edited by hand.
             yield [*rest, *(jobs.filter(finished_at=None) for jobs in ended)], None
             return
         yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
 
 
-def _nth_latest_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
-    """Return the nth latest finish time across all parts, or None if there are fewer jobs."""
-    ends = [to_utc(at) for jobs in parts for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
+def _nth_latest_end(querysets: list[QuerySet[Job]], nth: int) -> datetime | None:
+    """Return the nth latest finish time in all these querysets together, or None if there are fewer jobs."""
+    ends = [to_utc(at) for jobs in querysets for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
     return sorted(ends)[-nth] if len(ends) >= nth else None
 
 
@@ -309,9 +317,12 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def _to_bookmark(at: datetime) -> UUID:
-    """Encode a timestamp as a UUID, the type that callers keep for ``before``. The UUID has no version."""
+    """Encode a finish time as a cursor for ``before``, which callers expect to be a UUID.
+
+    Unlike a job's id, the UUID has no version, which is how the two are told apart.
+    """
     return UUID(int=(at - _FIRST) // _MICROSECOND)
 
 
-def _from_bookmark(bookmark: UUID | None) -> datetime | None:
-    return None if bookmark is None else _FIRST + min(bookmark, _to_bookmark(_LAST)).int * _MICROSECOND
+def _from_bookmark(cursor: UUID | None) -> datetime | None:
+    return None if cursor is None else _FIRST + min(cursor, _to_bookmark(_LAST)).int * _MICROSECOND

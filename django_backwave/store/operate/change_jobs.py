@@ -36,7 +36,7 @@ def reschedule(
         values = {"due_at": to_utc(due_at), "first_due_at": None}
         states = _update_pending_jobs("reschedule", ids, values, when, actor=actor, using=using, now=now)
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
-        # Lanes hold only due jobs, so make these READY. A claim returns them to their lanes once due.
+        # A limit's lane may hold only due jobs, so take these out. A claim puts them back once they are due.
         Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
     return {
         job_id: _result_for_state(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()
@@ -130,7 +130,7 @@ def _keyed_in_other_queue(job_ids: list[UUID], queue: str, using: str) -> set[UU
     return set(jobs.values_list("pk", flat=True))
 
 
-def _result_for_state[Result: Enum](kind: type[Result], done: str, state: int) -> Result:
+def _result_for_state[Result: Enum](result_enum: type[Result], success_name: str, state: int) -> Result:
     if state in PENDING:
-        return kind[done]
-    return kind["RUNNING" if state == JobState.RUNNING else "ALREADY_FINISHED"]
+        return result_enum[success_name]
+    return result_enum["RUNNING" if state == JobState.RUNNING else "ALREADY_FINISHED"]

@@ -7,7 +7,10 @@ from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 
 
 def refuse_foreign_transactions(aliases: Iterable[str]) -> None:
-    """Raise ForeignTransaction in the cases in which an enqueue in one of these databases would raise it."""
+    """Raise ForeignTransaction if a write to one of these databases would survive the caller's rollback.
+
+    The check is the same as for an enqueue.
+    """
     for alias in aliases:
         try:
             refuse_foreign_transaction(alias)

@@ -50,23 +50,25 @@ def discard(
         _warn_of_children(ids, using)
     with lock_with_descendants(ids, using=using, now=now) if done else locks.lock_jobs(ids, using=using):
         states, sequence_names = lock_states_and_sequences(ids, using, matching)
-        going = {job_id for job_id, state in states.items() if state in among}
+        to_discard = {job_id for job_id, state in states.items() if state in among}
         at = clock.current_time(using, now)
-        Job.objects.using(using).filter(pk__in=going, state__in=among).update(
+        Job.objects.using(using).filter(pk__in=to_discard, state__in=among).update(
             **columns_for_discard(at, using, done=bool(done))
         )
         if done:
-            requeue_descendants(going, actor=actor, using=using, now=now)
+            requeue_descendants(to_discard, actor=actor, using=using, now=now)
         else:
-            add.convert_holds_to_waits(going, using=using)
+            add.convert_holds_to_waits(to_discard, using=using)
         sequences.advance_if_read_committed(sequence_names.values(), using=using, now=now)
         failpoint("discard: rows written")
         result = "done by hand" if done else DiscardResult.DISCARDED.value
         values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": result, "detail": note or None}
         Action.objects.using(using).bulk_create(
-            Action(verb="discard", job_id=job_id, **values) for job_id in sorted(going)
+            Action(verb="discard", job_id=job_id, **values) for job_id in sorted(to_discard)
         )
-    return {id: DiscardResult.DISCARDED if id in going else DiscardResult.NOT_DISCARDABLE for id in states}
+    return {
+        id: DiscardResult.DISCARDED if id in to_discard else DiscardResult.NOT_DISCARDABLE for id in states
+    }
 
 
 def _warn_of_children(job_ids: list[UUID], using: str) -> None:

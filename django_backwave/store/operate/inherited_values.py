@@ -27,7 +27,7 @@ def is_before_first_due_time(at: Any) -> Q:
 def fields_for_copies(
     job_ids: Collection[UUID], at: datetime, *, copy_ids: Mapping[UUID, UUID] | None = None, using: str
 ) -> dict[UUID, dict[str, Any]]:
-    """Return the fields of ``NewJob`` that each job's copy keeps.
+    """Return, for each job, the ``NewJob`` fields for its copy's earliest start and parents.
 
     ``copy_ids`` maps each job that is being copied to its copy, which replaces that job as a parent.
     """
@@ -61,10 +61,10 @@ def _parent_latches(job_ids: Collection[UUID], using: str) -> QuerySet[Latch, An
 
 
 def _ended_as_for_copy(if_failed: IfFailed, ended_as: int | None, state: int | None) -> int | None:
-    """Return ``ended_as`` of a copy's latch, or None to treat the parent as any enqueue does.
+    """Return ``Latch.ended_as`` between a copied job and one parent, or None to wait for the parent as usual.
 
-    The operator has asked for this run, so an end that would cancel the copy opens the latch, like "run now".
-    A pruned parent keeps its latch, so that ``parents()`` raises instead of leaving it out.
+    The operator has asked for this run, so a parent whose failure would cancel the copy is skipped, as with
+    "run now". A pruned parent still gets a latch, so that ``parents()`` raises instead of leaving it out.
     """
     if state is None:
         return ended_as if ended_as is not None and opens_latch(if_failed, ended_as) else BY_HAND

@@ -15,7 +15,7 @@ from django_backwave.store.limits.gates import names_limit_or_lane
 
 
 def set_numbers(key: str, numbers: LimitNumbers, *, keep: bool, actor: str, using: str) -> bool:
-    """Override the numbers of a limit or a lane, and return whether any changed.
+    """Override ``at_once``, ``starts`` or ``per`` of a limit or a lane, and return whether any changed.
 
     A number that is None keeps its override if ``keep`` is true, and otherwise reverts to the code's value.
     """
@@ -34,7 +34,10 @@ def set_numbers(key: str, numbers: LimitNumbers, *, keep: bool, actor: str, usin
 
 
 def reopen(key: str, *, actor: str, using: str) -> bool:
-    """Reopen a closed tenant, or a closed limit and all its tenants. Return whether any was closed."""
+    """End the pause that a ``SlowDown`` set for one tenant, or for a limit and all its tenants.
+
+    Return whether anything was paused.
+    """
     with write_transaction(using):
         at = clock.read(using)
         closed = closed_rows(key, at, using=using)

@@ -40,9 +40,11 @@ def lock_without_deadlock(
     sequence_names: Collection[str] = (),
     using: str,
 ) -> Iterator[None]:
-    """Open a transaction or a savepoint that tries to lock these rows. The block must still lock its rows.
+    """Open a transaction or savepoint, and lock these rows without waiting for one while holding another.
 
-    Where locks can't be released, only the sequences are locked: MySQL keeps locks at a savepoint's rollback.
+    If a row is locked, this rolls back, waits for that row, and tries again. MySQL can't release locks inside
+    a caller's transaction, so there only the sequences are locked. The same goes for SQLite, a single row,
+    and after ``MAX_TRIES``. The caller's block must therefore still lock the rows that it changes.
     """
     connection = connections[using]
     can_release = is_postgres(using) or (connection.vendor == "mysql" and not needs_commit(connection))
@@ -68,7 +70,8 @@ def _lock_until_blocked(
     sequence_ids = {sequences.row_id_for(name) for name in sequence_names}
     if (held := _lock_ids_until_blocked(JobSequence.objects.using(using), sequence_ids)) is not None:
         return held
-    sequences.lock(sequence_names, using=using)  # a sequence whose jobs have all ended has no row
+    # Also lock the sequences that had no row to lock above, because all their jobs have ended.
+    sequences.lock(sequence_names, using=using)
     if (held := _lock_ids_until_blocked(Key.objects.using(using), key_ids)) is not None:
         return held
     return _lock_ids_until_blocked(Job.objects.using(using), job_ids)

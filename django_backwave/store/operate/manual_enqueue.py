@@ -10,17 +10,18 @@ from django_backwave.store.operate.actions import record_actions
 
 
 def enqueue(command: EnqueueCommand, *, actor: str, using: str) -> CommandResult:
-    """Do what ``execute_command`` does, and write an Action unless this is a repeat."""
+    """Run a prepared enqueue, and record it as an operator's Action unless it had already been applied."""
     with write_transaction(using):
-        carried = execute_command(command, using=using)
-        if carried.now:
-            done = {carried.result.job_id: describe_result(command.job, carried.result)}
+        executed = execute_command(command, using=using)
+        if executed.now:
+            done = {executed.result.job_id: describe_result(command.job, executed.result)}
             record_actions("enqueue", done, actor=actor, at=clock.current_time(using, None), using=using)
-        return carried
+        return executed
 
 
-def describe_result(job: NewJob, landed: EnqueueResult) -> str:
-    """Describe an enqueue's result. The admission isn't enough, because a repeated replacement has RETURN."""
-    if landed.job_id == job.id:
+def describe_result(job: NewJob, result: EnqueueResult) -> str:
+    """Return the text for the Action: whether the enqueue created, changed or only found a job."""
+    # Don't use the result's admission: a replacement that is sent twice reports RETURN the second time.
+    if result.job_id == job.id:
         return "enqueued"
     return "changed" if job.intent and job.intent.on_conflict is OnConflict.REPLACE else "job exists"

@@ -1,4 +1,4 @@
-"""Detects requeued jobs whose key has a newer generation, whose work their old arguments may undo.
+"""Detects requeued jobs whose key has a newer job. Running the old arguments may undo the newer job's work.
 
 Such a requeue is refused only on request, because each generation of a key may also be separate work. There
 are two exceptions. Under ``unique_for="unless_failed"`` all generations are the same work, so the newest

@@ -29,7 +29,8 @@ class Pauses(NamedTuple):
 def read_pauses(*, names_of: Callable[[str], Collection[str]] = lambda name: (name,), using: str) -> Pauses:
     """Return the paused queues and names. Each worker calls this at each heartbeat.
 
-    ``names_of`` adds a job's other names. They are not stored, because a later deploy may bring more.
+    ``names_of`` returns a job name with its aliases, which are paused too. The aliases are looked up here and
+    not stored with the pause, because a later deploy may add more.
     """
     rows = list(Pause.objects.using(using).only("kind", "target").readable())
     queues, names = (frozenset(row.target for row in rows if row.kind == wanted) for wanted in (QUEUE, NAME))
@@ -47,8 +48,8 @@ def pause(
         try:
             return _write_pause(kind, target, actor=actor, using=using, now=now)
         except OperationalError as error:
-            # On InnoDB, two inserts deadlock on what an earlier pause has left in the unique index. One of
-            # them wins, so the next try finds its row. A caller's transaction is aborted, so then re-raise.
+            # On InnoDB, two concurrent pauses can deadlock on a deleted entry of the unique index. One wins,
+            # so a retry finds its row. But if the deadlock has aborted the caller's transaction, re-raise.
             if not is_deadlock(error) or needs_commit(connections[using]):
                 raise
 
@@ -74,7 +75,7 @@ def resume(
     using: str,
     now: datetime | None = None,
 ) -> ResumeResult:
-    """End a pause, also under a job's other names, and record the call."""
+    """Resume a queue, or a job name and its aliases, and record the call as an Action."""
     targets = names_of(target) if kind == NAME else [target]
     with write_transaction(using):
         deleted, _ = Pause.objects.using(using).filter(kind=kind, target__in=targets).delete()

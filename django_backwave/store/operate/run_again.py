@@ -55,29 +55,32 @@ def run_again(
         existing_jobs.read_key_ids(ids, using=using), sequence_names=sequence_names, using=using
     ):
         busy = existing_jobs.lock_keys_for_requeue(ids, using=using, now=now)
-        olds = _read_originals(ids, using)
-        rows = _read_key_rows(olds, using)
-        results = {old.pk: _decide_result(old, rows.get(_queue_and_key(old)), busy, names) for old in olds}
-        allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
-        begun: dict[UUID, RunAgain] = {}
-        for news in _group_by_parents(_build_copies(allowed, rows, clock.read(using, now), using)):
-            landed = keys.enqueue(list(news.values()), copies=True, using=using, now=now)
-            for pk, end in zip(news, landed, strict=True):
-                begun[pk] = RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
+        originals = _read_originals(ids, using)
+        rows = _read_key_rows(originals, using)
+        results = {
+            original.pk: _decide_result(original, rows.get(_queue_and_key(original)), busy, names)
+            for original in originals
+        }
+        allowed = [original for original in originals if results[original.pk] is RunAgainResult.ENQUEUED]
+        new_runs: dict[UUID, RunAgain] = {}
+        for copies in _group_by_parents(_build_copies(allowed, rows, clock.read(using, now), using)):
+            enqueued = keys.enqueue(list(copies.values()), copies=True, using=using, now=now)
+            for pk, result in zip(copies, enqueued, strict=True):
+                new_runs[pk] = RunAgain(RunAgainResult.ENQUEUED, result.job_id, result.generation)
         failpoint("run again: jobs written")
-        _record_runs(allowed, begun, actor=actor, at=clock.current_time(using, now), using=using)
-        refused = [old for old in olds if old.pk not in begun]
-        return begun | _refusal_results(refused, results, rows, using)
+        _record_runs(allowed, new_runs, actor=actor, at=clock.current_time(using, now), using=using)
+        refused = [original for original in originals if original.pk not in new_runs]
+        return new_runs | _refusal_results(refused, results, rows, using)
 
 
 def _decide_result(
-    old: Job, row: Key | None, busy: Collection[UUID], names: Callable[[str], frozenset[str]]
+    original: Job, row: Key | None, busy: Collection[UUID], names: Callable[[str], frozenset[str]]
 ) -> RunAgainResult:
-    if old.key is None:
+    if original.key is None:
         return RunAgainResult.NO_KEY
-    if row is not None and row.name != old.name and row.name not in names(old.name):
+    if row is not None and row.name != original.name and row.name not in names(original.name):
         return RunAgainResult.KEY_TAKEN
-    return RunAgainResult.KEY_BUSY if old.pk in busy else RunAgainResult.ENQUEUED
+    return RunAgainResult.KEY_BUSY if original.pk in busy else RunAgainResult.ENQUEUED
 
 
 def _refusal_results(
@@ -86,10 +89,12 @@ def _refusal_results(
     """Return the result for each refused job, with the generation that prevents its copy, if any."""
     unfinished = _unfinished_generations(refused, using)
     refusals = {}
-    for old in refused:
-        row = rows.get(_queue_and_key(old))
+    for original in refused:
+        row = rows.get(_queue_and_key(original))
         newest = (None, None) if row is None else (row.job_id, row.generation)
-        refusals[old.pk] = RunAgain(results[old.pk], *unfinished.get(_queue_and_key(old), newest))
+        refusals[original.pk] = RunAgain(
+            results[original.pk], *unfinished.get(_queue_and_key(original), newest)
+        )
     return refusals
 
 
@@ -116,10 +121,13 @@ def _read_key_rows(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, Key]:
 
 
 def _unfinished_generations(jobs: Iterable[Job], using: str) -> dict[QueueAndKey, tuple[UUID, int]]:
-    """Return the job id and number of each key's newest unfinished generation. Extra keys may appear."""
-    places = {_queue_and_key(job) for job in jobs if job.key is not None}
-    found = Job.objects.using(using).filter(key__in={key for _, key in places}, state__in=UNFINISHED)
-    found = found.filter(queue__in={queue for queue, _ in places}).order_by("generation")
+    """Return the job id and generation number of the newest unfinished job of each of these jobs' keys.
+
+    The result may also have other combinations of the same queues and keys.
+    """
+    queue_keys = {_queue_and_key(job) for job in jobs if job.key is not None}
+    found = Job.objects.using(using).filter(key__in={key for _, key in queue_keys}, state__in=UNFINISHED)
+    found = found.filter(queue__in={queue for queue, _ in queue_keys}).order_by("generation")
     rows = found.values_list("queue", "key", "pk", "generation")
     return {(queue, key or ""): (pk, generation or 0) for queue, key, pk, generation in rows}
 
@@ -128,29 +136,29 @@ def _unfinished_generations(jobs: Iterable[Job], using: str) -> dict[QueueAndKey
 
 
 def _build_copies(
-    olds: list[Any], rows: dict[QueueAndKey, Key], at: datetime, using: str
+    originals: list[Any], rows: dict[QueueAndKey, Key], at: datetime, using: str
 ) -> dict[UUID, NewJob]:
     """Return the jobs that do the same work again, by the originals' ids. No ``expires`` is copied."""
-    copy_ids = dict(zip((old.pk for old in olds), new_ids(len(olds)), strict=True))
+    copy_ids = dict(zip((original.pk for original in originals), new_ids(len(originals)), strict=True))
     kept = inherited_values.fields_for_copies(list(copy_ids), at, copy_ids=copy_ids, using=using)
-    tags: dict[UUID, list[tuple[str, str]]] = {old.pk: [] for old in olds}
+    tags: dict[UUID, list[tuple[str, str]]] = {original.pk: [] for original in originals}
     for tag in Tag.objects.using(using).filter(job_id__in=tags).order_by("pk").readable():
         tags[tag.job_id].append((tag.key, tag.value))
     return {
-        old.pk: NewJob(
-            id=copy_ids[old.pk],
-            backoff=old.backoff,
-            tags=tuple(tags[old.pk]),
-            intent=_intent_for_copy(old, rows.get(_queue_and_key(old))),
-            **kept[old.pk],
-            **{name: getattr(old, f"stored_{name}") for name in _COPIED_FIELDS},
+        original.pk: NewJob(
+            id=copy_ids[original.pk],
+            backoff=original.backoff,
+            tags=tuple(tags[original.pk]),
+            intent=_intent_for_copy(original, rows.get(_queue_and_key(original))),
+            **kept[original.pk],
+            **{name: getattr(original, f"stored_{name}") for name in _COPIED_FIELDS},
         )
-        for old in olds
+        for original in originals
     }
 
 
 def _group_by_parents(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
-    """Group the copies by their parents, which the jobs of one enqueue must share. Parents come first."""
+    """Group the copies into batches with the same parents, as one enqueue requires. Parents come first."""
     originals = {new.id: pk for pk, new in copies.items()}
     parents = {
         pk: [originals[each.id] for each in new.after if each.id in originals] for pk, new in copies.items()
@@ -162,26 +170,28 @@ def _group_by_parents(copies: dict[UUID, NewJob]) -> list[dict[UUID, NewJob]]:
     return list(batches.values())
 
 
-def _intent_for_copy(old: Job, row: Key | None) -> Intent:
-    """Return the key options for a copy: a new generation, with the same window as the last one."""
-    names = {old.name} if row is None else {old.name, row.name}
-    return Intent(old.key or "", OnConflict.NEW_GENERATION, _window_from_key_row(row), frozenset(names))
+def _intent_for_copy(original: Job, row: Key | None) -> Intent:
+    """Return the key options for a copy: always a new generation, with the key's previous ``unique_for``."""
+    names = {original.name} if row is None else {original.name, row.name}
+    return Intent(original.key or "", OnConflict.NEW_GENERATION, _window_from_key_row(row), frozenset(names))
 
 
 def _window_from_key_row(row: Key | None) -> Window | float:
-    """Reconstruct a key's window from its row, which stores only when the window ends."""
+    """Reconstruct a key's ``unique_for`` from its row, which stores only the time at which that ends."""
     if row is None or row.forget_at is None:
         return Window.FOREVER
     seconds = (to_utc(row.forget_at) - to_utc(row.enqueued_at)).total_seconds()
     return seconds if seconds > 0 else Window.UNFINISHED
 
 
-def _record_runs(olds: list[Job], begun: dict[UUID, RunAgain], *, actor: str, at: Any, using: str) -> None:
+def _record_runs(
+    originals: list[Job], new_runs: dict[UUID, RunAgain], *, actor: str, at: Any, using: str
+) -> None:
     """Write an Action for each job that was run again, and one for its copy."""
     texts: dict[UUID, str] = {}
-    for old in olds:
-        _, job_id, generation = begun[old.pk]
-        texts[old.pk] = f"generation {generation}, job {job_id}"
+    for original in originals:
+        _, job_id, generation = new_runs[original.pk]
+        texts[original.pk] = f"generation {generation}, job {job_id}"
         if job_id is not None:
-            texts[job_id] = f"of generation {old.generation}, job {old.pk}"
+            texts[job_id] = f"of generation {original.generation}, job {original.pk}"
     record_actions("run_again", texts, actor=actor, at=at, using=using)

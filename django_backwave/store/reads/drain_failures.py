@@ -14,7 +14,7 @@ from django_backwave.store.limits.lanes import queues_with_waiting_jobs
 from django_backwave.store.operate.pause import read_pauses
 from django_backwave.store.reads.lookups import ready_queue_priorities
 
-#: The most pairs of queue and priority that are searched.
+#: The search reads the ready jobs of at most this many combinations of queue and priority.
 MAX_QUEUE_PRIORITIES = 10_000
 
 _HANDED_BACK = Q(first_due_at__isnull=False) & (
@@ -32,14 +32,16 @@ def find_undone_job(
     closed: Collection[str],
     using: str,
 ) -> tuple[UUID, str] | None:
-    """Return the id and the name of one undone job, if any. Another worker may have handed it back.
+    """Return the id and name of a job that is left undone because of a worker's problem, or None.
+
+    The problem, such as a runner that didn't start, may also have occurred in another worker.
 
     ``names``: the job names that the worker knows. ``unable``: the names for which the worker gets no runner.
     ``closed``: the queues that the worker can't serve now.
     """
     at, paused = clock.read(using, None), read_pauses(using=using)
     trouble = _HANDED_BACK | Q(name__in=unable, due_at__lte=at) | Q(queue__in=closed)
-    # A hand-back makes a job due a little later. The bound on ``due_at`` excludes all other future jobs.
+    # A job that a worker returned to its queue may be due a little later. Jobs due after that don't count.
     wanted = Q(
         trouble, name__in=set(names) - paused.names, due_at__lte=clock.add_seconds(at, MAX_UNROUTABLE_DELAY)
     )
@@ -51,7 +53,7 @@ def find_undone_job(
 
 
 def _pending_job_ranges(using: str) -> Iterator[tuple[str, QuerySet[Job]]]:
-    """Yield the jobs that are ready or in a lane, one range of an index at a time."""
+    """Yield (queue, jobs) for the ready jobs and the jobs in lanes, in querysets that can use an index."""
     for queue, priority in ready_queue_priorities(limit=MAX_QUEUE_PRIORITIES, using=using):
         yield queue, ready_jobs(using).filter(queue=queue, priority=priority)
     for queue in queues_with_waiting_jobs(using):

@@ -44,7 +44,10 @@ def is_class_name(text: object) -> bool:
 
 
 def failed_with(error: str) -> Q:
-    """Return the condition that a job's last attempt ended with this class. Raises ValueError."""
+    """Return the condition that a job's last attempt ended with this error class.
+
+    Raises ValueError if ``error`` is not a valid class name.
+    """
     if not is_class_name(error):
         raise ValueError(f"error must be a class name such as 'Order.DoesNotExist', got {error!r:.80}.")
     return Q(Regex(last_error_path(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
@@ -63,7 +66,7 @@ def error_path() -> Case:
 
 def last_error_path() -> Subquery:
     """Return a subquery for the dotted error class of a job's last attempt."""
-    # A scalar subquery: PostgreSQL may answer an EXISTS by reading all attempts.
+    # Callers compare this value instead of using EXISTS, for which PostgreSQL may read all attempts.
     return Subquery(
         Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=error_path())
     )

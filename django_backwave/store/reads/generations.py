@@ -1,4 +1,4 @@
-"""Reads keys and their generations, always by an index."""
+"""Reads unique keys, and the jobs (generations) that each key has had. Every query uses an index."""
 
 from collections.abc import Iterable
 from uuid import UUID
@@ -7,7 +7,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Operation
 from django_backwave.models.readable import Readable
 
-#: No column here may hold a secret.
+#: The job columns that this module loads. They are shown to users, so none may hold private data.
 _SHOWN_COLUMNS = (
     "name",
     "queue",
@@ -52,7 +52,7 @@ def _jobs_of_key(queue: str, key: str, using: str) -> Readable[Job]:
 
 
 def job_ids_with_key(key: str, queue: str | None = None, *, limit: int, using: str) -> list[UUID]:
-    """Return the ids of the jobs with a key, newest generation first. Without ``queue``, queue by queue."""
+    """Return the ids of the jobs with a key, newest first. Without ``queue``, they are grouped by queue."""
     jobs = Job.objects.using(using).filter(key=key)
     jobs = jobs if queue is None else jobs.filter(queue=queue)
     return [job.pk for job in jobs.only("pk").order_by("-queue", "-generation")[:limit]]

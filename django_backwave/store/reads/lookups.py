@@ -23,7 +23,7 @@ from django_backwave.store.reads.failures import error_path
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
 MAX_WORKERS = 5_000
 
-#: A worker that has not reported for this long, which is three announcements, no longer counts as alive.
+#: A worker counts as dead if it has not updated its row for this long, which is three update intervals.
 MAX_SILENCE_SECONDS = 30.0
 
 
@@ -49,7 +49,10 @@ def find_records(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobRecord
 
 
 def build_records(jobs: Sequence[Job], *, using: str) -> dict[UUID, JobRecord]:
-    """Add attempts and tags to jobs that were read with ``any_tag_subquery()`` as ``a_tag``."""
+    """Load the attempts and tags of these jobs, and return their records by id.
+
+    The jobs must be annotated with ``a_tag=any_tag_subquery()``, which shows whether a job has tags to load.
+    """
     found = {job.pk: JobRecord(job, [], []) for job in jobs}
     for attempt in _select_attempts([job.pk for job in jobs if job.attempt], using=using):
         found[attempt.job_id].attempts.append(attempt)
@@ -78,7 +81,10 @@ def _select_tags(job_ids: Collection[UUID], *, using: str) -> Statement:
 
 
 def attempt_history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
-    """Return a job's attempts, newest first, with ``error_path``. ``secrets`` adds message and traceback."""
+    """Return a job's attempts, newest first, each with its error class in ``attempt.error_path``.
+
+    Messages and tracebacks may hold private data, and are loaded only if ``secrets`` is true.
+    """
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
@@ -148,7 +154,7 @@ def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
 def ready_queue_priorities(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
     """Return up to ``limit`` pairs of queue and priority that have ready jobs, in one queue or in all.
 
-    One statement skips through the claim's index from pair to pair, so the number of jobs doesn't matter.
+    The query jumps through the index of ready jobs from pair to pair, so the number of jobs doesn't matter.
     """
     connection = connections[using]
     # SQLite's text may be invalid UTF-8. Read it as bytes, or one bad name would fail the whole statement.
@@ -171,7 +177,8 @@ def _readable_pairs(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]
 @cache
 def _queue_priorities_sql(table: str, column: str, *, one: bool) -> str:
     ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
-    # Within one queue, ORDER BY queue has no effect, and PostgreSQL might then read the table, not the index.
+    # For a single queue, order by priority. ORDER BY queue would be optimized away, and PostgreSQL might then
+    # scan the table instead of the index.
     queues = (
         f"SELECT (SELECT j.queue {ready} AND j.queue = %(queue)s ORDER BY j.priority LIMIT 1) AS queue, "
         "1 AS n"

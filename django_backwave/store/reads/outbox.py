@@ -49,12 +49,15 @@ def outstanding_deliveries(job_ids: Iterable[UUID], *, using: str) -> dict[UUID,
 
 
 def resulting_job_id(job_id: UUID, *, using: str) -> UUID:
-    """Return the id of the job that a delivered enqueue resulted in. The id differs if the key was taken."""
+    """Return the id of the job that an outbox enqueue resulted in.
+
+    That is ``job_id`` itself, unless the job's key was taken and the enqueue returned an existing job.
+    """
     return resulting_job_ids([job_id], using=using)[job_id]
 
 
 def resulting_job_ids(job_ids: Collection[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Return ``resulting_job_id`` for each of several enqueues."""
+    """Map the id of each outbox enqueue to the id of the job that it created, or found under its key."""
     rows = Operation.objects.using(using).values_list("pk", "job_id")
     found = dict(row for batch in batched(job_ids, BATCH_SIZE) for row in rows.filter(pk__in=batch))
     return {id: found.get(id) or id for id in job_ids}

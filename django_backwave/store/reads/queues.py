@@ -1,4 +1,4 @@
-"""Reads the pauses and bounded counts of queues."""
+"""Lists pauses, and counts a queue's jobs up to a bound."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def count_jobs_ahead(
     jobs = connection.ops.quote_name(Job._meta.db_table)
     # Add an empty name, because SQL's IN needs at least one value.
     names = {f"name{number}": name for number, name in enumerate(["", *paused_names])}
-    tracks = lookups.ready_queue_priorities(queue=job.queue, limit=MAX_PRIORITIES, using=using)
+    priorities = lookups.ready_queue_priorities(queue=job.queue, limit=MAX_PRIORITIES, using=using)
 
     def head(priority: int, due_by: str) -> str:
         return f"""SELECT * FROM (
@@ -66,8 +66,8 @@ def count_jobs_ahead(
              WHERE state = {READY} AND queue = %(queue)s AND priority = {priority:d} AND due_at <= {due_by}
              ORDER BY due_at, id LIMIT {most + 1:d}) head"""
 
-    # One index range for each priority, so that jobs that are due later are never read.
-    heads = [head(priority, "%(at)s") for _, priority in tracks if priority > job.priority]
+    # Query each priority separately, so that the index scan stops before the jobs that are not due yet.
+    heads = [head(priority, "%(at)s") for _, priority in priorities if priority > job.priority]
     heads.append(head(job.priority, "%(due)s") + " WHERE due_at < %(due)s OR id < %(id)s")
     sql = f"""
         SELECT COUNT(*), COUNT(CASE WHEN (expires_at IS NULL OR expires_at > %(at)s)

@@ -19,7 +19,8 @@ from django_backwave.store.latches import queries
 def latches_to_relatives(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
     """Return the latches to a job's parents or children, each with the ``state`` of that relative.
 
-    A pruned parent has the state None. ``with_order``: include the latches that order a key's generations.
+    A pruned parent has the state None. ``with_order``: also include the latches that only make a key's newer
+    job wait for its older job.
     """
     latches = Latch.objects.using(using).readable().annotate(state=queries.job_column(side.value))
     latches = latches if with_order else latches.exclude(queries.is_ordering_latch())
@@ -29,7 +30,7 @@ def latches_to_relatives(job_id: UUID, side: Side, *, with_order: bool = False, 
 
 
 def count_by_state(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
-    """Count relatives by state. A pruned parent counts under the state in which it ended."""
+    """Count a job's parents or children by state. A pruned parent counts under its final state."""
     found = Counter[JobState]()
     for (state, ended_as), number in Counter(
         latches_to_relatives(job_id, side, using=using).values_list("state", "ended_as")

@@ -1,4 +1,7 @@
-"""Reads the tally. Each sum reads fresh and rolled-up rows in one statement, so a roll-up can't skew it."""
+"""Reads the stored counts of attempts (the tally).
+
+Each sum reads new and rolled-up rows in one statement, so a concurrent roll-up can't count anything twice.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
@@ -11,7 +14,7 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, RETENTION_MINUTES, SAME, UNTIMED, Span, hour_of
 from django_backwave.models import Tally
 
-#: A job's name and an error's short class.
+#: Groups failures by the job's name and the short name of the error's class.
 type FailureGroup = tuple[str, str]
 
 _DONE, _FAILED = Q(outcome=AttemptOutcome.SUCCEEDED.value), ~Q(error="")
@@ -31,16 +34,16 @@ def counts_over_time(period: range, *, using: str) -> tuple[list[int], list[int]
     """Return the successes and the failures in each minute or hour of the period."""
     sums = {"done": Sum("count", filter=_DONE, default=0), "failed": Sum("count", filter=_FAILED, default=0)}
     done, failed = [0] * len(period), [0] * len(period)
-    for minute, good, bad in _rows_in_period(period, using).values_list("minute").annotate(**sums):
+    for minute, successes, failures in _rows_in_period(period, using).values_list("minute").annotate(**sums):
         step = (minute - period.start) // period.step
-        done[step] += good
-        failed[step] += bad
+        done[step] += successes
+        failed[step] += failures
     return done, failed
 
 
 @dataclass(slots=True)
 class RunStats:
-    """Successes, and the run times of attempts."""
+    """The number of successes, and the total and histogram of run times."""
 
     done: int = 0
     seconds: float = 0.0
@@ -62,7 +65,10 @@ def stats_by_queue(period: range, *, using: str) -> defaultdict[str, RunStats]:
 
 @dataclass(slots=True)
 class AttemptStats:
-    """The attempts of one job name except snoozes, which would hide failures. ``work``: its successes."""
+    """The attempts of one job name: their number, their errors, and in ``work`` the successful runs.
+
+    Snoozed attempts are not counted, because they would make the failure rate look lower than it is.
+    """
 
     count: int = 0
     errors: Counter[str] = field(default_factory=Counter)
@@ -73,16 +79,16 @@ def stats_by_name(period: range, *, using: str) -> defaultdict[str, AttemptStats
     """Return the attempts of each job name."""
     found: defaultdict[str, AttemptStats] = defaultdict(AttemptStats)
     rows = _rows_in_period(period, using).exclude(outcome=AttemptOutcome.SNOOZED.value)
-    kinds = rows.values_list("name", "outcome", "error", "bucket")
-    for name, outcome, error, bucket, count, seconds in kinds.annotate(Sum("count"), Sum("seconds")):
-        tries = found[name]
-        tries.count += count
+    groups = rows.values_list("name", "outcome", "error", "bucket")
+    for name, outcome, error, bucket, count, seconds in groups.annotate(Sum("count"), Sum("seconds")):
+        name_stats = found[name]
+        name_stats.count += count
         if error:
-            tries.errors[error] += count
+            name_stats.errors[error] += count
         elif outcome == AttemptOutcome.SUCCEEDED:
-            tries.work.done += count
-            tries.work.seconds += seconds
-            tries.work.buckets[bucket] += count
+            name_stats.work.done += count
+            name_stats.work.seconds += seconds
+            name_stats.work.buckets[bucket] += count
     return found
 
 
@@ -94,7 +100,7 @@ def mean_run_times(names: Collection[str], *, using: str) -> dict[str, float]:
 
 
 def failures_by_group(period: range, *, using: str) -> dict[FailureGroup, tuple[int, int]]:
-    """Return each group's number of failures, and the total attempts of its job name."""
+    """Map each (job name, error class) to its number of failures and the job name's total attempts."""
     names = stats_by_name(period, using=using).items()
     return {
         (name, error): (count, stats.count) for name, stats in names for error, count in stats.errors.items()
@@ -102,15 +108,15 @@ def failures_by_group(period: range, *, using: str) -> dict[FailureGroup, tuple[
 
 
 def queues_with_failures(group: FailureGroup, period: range, *, using: str) -> list[str]:
-    """Return the queues in which a group failed, the worst first."""
+    """Return the queues in which a job name failed with an error class, those with most failures first."""
     rows = _rows_in_period(period, using).filter(name=group[0], error=group[1]).values_list("queue")
     return [queue for queue, _ in rows.annotate(all=Sum("count")).order_by("-all")]
 
 
 def failure_history(group: FailureGroup, minute: int, *, using: str) -> tuple[list[int], int | None]:
-    """Return a group's failures in each of the last 24 hours, and the minute in which they began.
+    """Return the hourly failures of a (job name, error class) in the last 24 hours, and when they began.
 
-    They began with the first failure after an hour without one.
+    The beginning is the minute of the first failure after the last full hour without one.
     """
     rows = Tally.objects.using(using).filter(name=group[0], error=group[1])
     day, exact_from = (
@@ -118,26 +124,26 @@ def failure_history(group: FailureGroup, minute: int, *, using: str) -> tuple[li
         hour_of(minute - RETENTION_MINUTES[Span.MINUTE] + 60),
     )
     hours: Counter[int] = Counter()
-    spells = []
+    intervals = []
     recent = rows.filter(minute__range=(day.start, minute))
     for span, start, count in recent.values_list("span", "minute").annotate(Sum("count")):
         if span in (Span.FRESH, Span.HOUR):
             hours[hour_of(start)] += count
         if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
-            spells.append((start, start + max(1, span)))
-    began = _start_of_last_streak(spells)
+            intervals.append((start, start + max(1, span)))
+    began = _start_of_last_streak(intervals)
     if began is None or began < day.start + 60:  # the failures may have begun before the last 24 hours
-        # With a condition on the span, SQLite would read the hours of all groups.
+        # Filter by span in Python. With that condition in SQL, SQLite would read the hourly rows of all jobs.
         older, spans = rows.filter(minute__lt=day.start).distinct(), (Span.FRESH, Span.HOUR)
         found = older.values_list("minute", "span")
-        spells += ((start, start + max(1, span)) for start, span in found if span in spans)
-        began = _start_of_last_streak(spells)
+        intervals += ((start, start + max(1, span)) for start, span in found if span in spans)
+        began = _start_of_last_streak(intervals)
     return [hours[hour] for hour in day], began
 
 
-def _start_of_last_streak(spells: Iterable[tuple[int, int]]) -> int | None:
+def _start_of_last_streak(intervals: Iterable[tuple[int, int]]) -> int | None:
     began, last_end = None, 0
-    for start, end in sorted(spells):
+    for start, end in sorted(intervals):
         if start - last_end >= 60:
             began = start
         last_end = max(last_end, end)
@@ -147,8 +153,8 @@ def _start_of_last_streak(spells: Iterable[tuple[int, int]]) -> int | None:
 def all_time_totals(*, using: str) -> list[Any]:
     """Return the all-time count, run time and wait for each queue, name, outcome and bucket."""
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
-    kinds = rows.values_list("queue", "name", "outcome", "bucket")
-    return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
+    groups = rows.values_list("queue", "name", "outcome", "bucket")
+    return list(groups.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
 
 
 def duplicate_message_counts(*, using: str) -> dict[str, dict[str, int]]:
