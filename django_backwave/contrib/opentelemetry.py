@@ -52,9 +52,9 @@ def _start_attempt_span(context: JobContext, stack: ExitStack) -> tracing.Failur
         )
     )
 
-    def mark(error: BaseException) -> None:
+    def mark_failed(error: BaseException) -> None:
         span.set_status(trace.StatusCode.ERROR)
         span.set_attribute("error.type", type(error).__qualname__)
         span.record_exception(error)
 
-    return mark
+    return mark_failed

@@ -72,15 +72,18 @@ METRICS = {
     "wait_seconds": ("summary", ("queue",), "The time from due to claimed."),
 }
 
-#: The tally's buckets that are exported: from 4 ms to 70 minutes.
+#: The indexes of the stored run-time buckets that are exported. Their bounds run from 4 ms to 70 minutes.
 BUCKETS = range(2, 23, 2)
 
-#: A metric, the suffix of its name, and the values of its labels.
+#: Identifies one time series: the metric's name, a suffix such as ``_total``, and then the labels' values.
 type Series = tuple[str, ...]
 
 
 class BackWaveCollector(Collector):
-    """Register it in a registry of your own, or use the view in ``django_backwave.urls``."""
+    """A Prometheus collector for the jobs' metrics.
+
+    Register it in a registry of your own, or use the view in ``django_backwave.urls``.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -92,7 +95,8 @@ class BackWaveCollector(Collector):
 
     def collect(self) -> list[Metric]:
         """Read all metrics. A database that does not answer has only ``backwave_up``."""
-        if asyncio._get_running_loop() is not None:  # as under make_asgi_app(); Django allows no query there
+        # Django allows no query in an event loop, as under make_asgi_app(), so collect in a thread there.
+        if asyncio._get_running_loop() is not None:
             with ThreadPoolExecutor(1) as thread:
                 return thread.submit(self.collect).result()
         metrics = dict(zip(METRICS, self.describe(), strict=True))
@@ -106,14 +110,17 @@ class BackWaveCollector(Collector):
         was_closed = connections[using].connection is None
         metrics = metrics_with_cached_dead_counts(using)
         found = metrics.read(lambda: dict(_gauge_samples(metrics)) | self._monotonic_totals(metrics))
-        if was_closed:  # prometheus_client's server has a thread per scrape, and Django wouldn't close it
+        # Close a connection that this scrape opened. prometheus_client's server uses a new thread for each
+        # scrape, and Django wouldn't close that thread's connection.
+        if was_closed:
             connections[using].close()
         return {} if metrics.lacks_tables else (found or {}) | {("up", ""): found is not None}
 
     def _monotonic_totals(self, metrics: Metrics) -> dict[Series, float]:
-        """Return totals that never decrease, not even after a failover: Prometheus would assume a reset to 0.
+        """Return each counter's total, but never less than this process has reported before.
 
-        So after resetting the counters by deleting the rows of ``Tally``, restart the web processes too.
+        A database failover can lose counts, and Prometheus would treat any decrease as a reset to 0.
+        To reset the counters on purpose, delete the rows of ``Tally`` and also restart the web processes.
         """
         totals = {}
         for series, [value] in sum_by_key(
@@ -169,24 +176,25 @@ def _gauge_samples(metrics: Metrics) -> Iterator[tuple[Series, float]]:
 def _counter_samples(metrics: Metrics) -> Iterator[tuple[Series, float]]:
     """Yield the increments of each counter. The caller sums those of the same series."""
     rows = tally.all_time_totals(using=metrics.using)
-    # Start each series at 0. One that starts higher shows no increase, so its first failures raise no alert.
+    # Export every series with 0 from the start. Prometheus sees no increase in a series that first appears
+    # with a higher value, so a job's first failures would raise no alert.
     for pair in sorted(_declared_queues_and_names(metrics) | {row[:2] for row in rows}):
         yield from ((("attempts", "_total", *pair, outcome.value), 0) for outcome in AttemptOutcome)
     copies = {queue: {SAME: 0, DIFFERENT: 0} for queue in receivers.declared()}
     for queue, found in (copies | tally.duplicate_message_counts(using=metrics.using)).items():
         yield from ((("message_copies", "_total", queue, content), count) for content, count in found.items())
     counts: Counter[tuple[str, int]] = Counter()
-    times: Counter[tuple[str, int]] = Counter()
+    run_seconds: Counter[tuple[str, int]] = Counter()
     for queue, name, outcome, bucket, count, seconds, waited in rows:
         yield ("attempts", "_total", queue, name, outcome), count
         if bucket != UNTIMED:
             yield ("wait_seconds", "_count", queue), count
             yield ("wait_seconds", "_sum", queue), waited
             counts[name, bucket] += count
-            times[name, bucket] += seconds
+            run_seconds[name, bucket] += seconds
     for (name, bucket), count in counts.items():
         for bound in BUCKETS:
             yield ("run_seconds", "_bucket", name, str(bucket_upper_bound(bound))), count * (bucket <= bound)
         yield ("run_seconds", "_bucket", name, "+Inf"), count
         yield ("run_seconds", "_count", name), count
-        yield ("run_seconds", "_sum", name), times[name, bucket]
+        yield ("run_seconds", "_sum", name), run_seconds[name, bucket]

@@ -1,14 +1,14 @@
 """Carries a Sentry trace from the enqueue into the handler, and reports each job that becomes a dead letter.
 
-Works with versions 2.x and 3.x of the SDK. The event is created after the outcome is written, and not in the
-hook, which can't know whether a failure is the last one, and doesn't see an ignored timeout or a crash.
-So an event is lost if the worker is killed right after the write. Only a runner creates its event before
-the write, because the exception can't leave its process.
+Works with versions 2.x and 3.x of the SDK. The event is created after the job's outcome is written. The
+``AROUND`` hook can't create it, because the hook doesn't know whether a failure is the last one, and doesn't
+see an ignored timeout or a crash. So an event is lost if the worker is killed right after the write.
+Only a runner creates its event before the write, because the exception can't leave the runner's process.
 
-Without these hooks, 2.x creates an event per ERROR line, so several per job, and 3.x by default creates none.
+Without these hooks, SDK 2.x creates an event per ERROR log line, and 3.x by default creates none.
 
-The tag ``backwave.outcome`` is failed, timed_out, abandoned, unroutable, unreadable or step_failed. The last
-is for a step's failure that the handler has caught, which makes an event although the job goes on.
+The tag ``backwave.outcome`` is failed, timed_out, abandoned, unroutable, unreadable or step_failed.
+step_failed means that a step failed and the handler caught the error: it makes an event, but the job goes on.
 """
 
 import logging
@@ -35,7 +35,7 @@ _OPERATION = "queue.process"
 #: The loggers that write an ERROR about the end of an attempt.
 _ATTEMPT_ERROR_LOGGERS = ("django_backwave.worker", tasks_logger.name, "celery.worker.request")
 
-#: The SDK without type checks, for the calls that not every version has.
+#: The SDK module typed as ``Any``, for calling functions that only some of its versions have.
 _sdk: Any = sentry_sdk
 _IS_SDK_2 = sentry_sdk.VERSION.startswith("2.")
 
@@ -45,13 +45,15 @@ def on_enqueue(task: AnyTask) -> dict[str, Any]:
     with tracing.suppress_and_log("the job is enqueued without a trace"):
         parent = sentry_sdk.get_traceparent() or ""
         span = (_sdk.traces if _uses_span_streaming() else _sdk).get_current_span()
-        # Outside a span, the whole process shares one trace id, and a schedule's job would never be sampled.
+        # Pass on the trace only from inside a span. Outside one, the whole process shares a single trace id,
+        # and jobs that continued that trace, such as a schedule's, would never be sampled.
         if (
             span is not None
             and _TRACE_HEADER_PATTERN.fullmatch(parent)
             and not parent.startswith(UNSAMPLED_TRACE_ID)
         ):
-            # Only a RabbitMQ message needs the baggage that names the sender's organisation.
+            # Add Sentry's baggage header only for a RabbitMQ message, whose receiver may need to know which
+            # Sentry organisation the trace belongs to.
             return tracing.trace_headers(_HEADER, parent) | (
                 sentry_baggage_header() if task.queue_name == MESSAGES else {}
             )
@@ -66,26 +68,27 @@ def around(context: JobContext) -> Iterator[None]:
 
 
 def _uses_span_streaming() -> bool:
-    """Whether the SDK has spans without transactions: 3.x always, and a late 2.x if the project asks."""
+    """Whether the SDK uses standalone spans instead of transactions: always in 3.x, and optionally in 2.x."""
     if not _IS_SDK_2:
         return True
-    asked = getattr(sentry_sdk.tracing_utils, "has_span_streaming_enabled", None)
-    return asked is not None and bool(asked(sentry_sdk.get_client().options))
+    is_enabled = getattr(sentry_sdk.tracing_utils, "has_span_streaming_enabled", None)
+    return is_enabled is not None and bool(is_enabled(sentry_sdk.get_client().options))
 
 
 def _start_attempt_trace(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
     job, scope = context._claimed, stack.enter_context(sentry_sdk.isolation_scope())
     scope.set_tag("backwave.job.name", job.name)
     scope.set_tag("backwave.job.id", str(job.job_id))
-    mark = (_start_span if _uses_span_streaming() else _start_transaction)(context, stack)
+    mark_failed = (_start_span if _uses_span_streaming() else _start_transaction)(context, stack)
 
-    def keep_scopes() -> None:
-        # Fork the current scope, because it forgets the span when the span ends.
+    def save_scopes() -> None:
+        # Save the scopes for a later dead letter's event. Copy the current scope, since the original loses
+        # its span when the span ends.
         context._notes.scopes = scope, _sdk.Scope.get_current_scope().fork()
 
-    keep_scopes()  # also before the run, because a handler that ignores its timeout never reaches the end
-    stack.callback(keep_scopes)
-    return mark
+    save_scopes()  # save them now as well as at the end, because a hung handler never reaches the end
+    stack.callback(save_scopes)
+    return mark_failed
 
 
 def _parse_enqueue_trace(context: JobContext) -> re.Match[str] | None:
@@ -97,7 +100,7 @@ def _headers_to_continue(context: JobContext) -> dict[str, str]:
     if (origin := _parse_enqueue_trace(context)) is None or not tracing.joins_enqueue_trace(context):
         return {}
     if context._claimed.name.startswith(RECEIVE):
-        return trace_headers_in(context.headers)  # the SDK decides by the sender's baggage
+        return trace_headers_in(context.headers)  # include the sender's baggage, which the SDK checks first
     return {_HEADER: origin[0], **sentry_baggage_header()}
 
 
@@ -105,7 +108,7 @@ def _span_name_and_attributes(context: JobContext) -> tuple[str, dict[str, Any]]
     name, attributes = tracing.describe_attempt_span(context)
     attributes["messaging.message.retry.count"] = context.failures
     if _IS_SDK_2 and (origin := _parse_enqueue_trace(context)):
-        attributes["backwave.enqueue.trace_id"] = origin[1]  # 2.x has no links
+        attributes["backwave.enqueue.trace_id"] = origin[1]  # replaces a span link, which SDK 2.x lacks
     return name, attributes
 
 
@@ -116,16 +119,16 @@ def _start_span(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
     span = _sdk.traces.start_span(name=name, attributes=attributes | {"sentry.op": _OPERATION}, **links)
     stack.enter_context(span)
 
-    def mark(error: BaseException) -> None:
+    def mark_failed(error: BaseException) -> None:
         span.status = "error"
         span.set_attribute("error.type", type(error).__qualname__)
 
-    return mark
+    return mark_failed
 
 
 def _start_transaction(context: JobContext, stack: ExitStack) -> tracing.FailureMarker:
     name, attributes = _span_name_and_attributes(context)
-    # An early 2.x would otherwise keep the thread's propagation context.
+    # Start a new propagation context, because early 2.x versions would reuse the thread's previous one.
     _sdk.Scope.get_isolation_scope().set_new_propagation_context()
     unstarted = _sdk.continue_trace(_headers_to_continue(context), op=_OPERATION, name=name, source="task")
     transaction = stack.enter_context(_sdk.start_transaction(unstarted))
@@ -133,11 +136,11 @@ def _start_transaction(context: JobContext, stack: ExitStack) -> tracing.Failure
     for key, value in attributes.items():
         transaction.set_data(key, value)
 
-    def mark(error: BaseException) -> None:
+    def mark_failed(error: BaseException) -> None:
         transaction.set_status("internal_error")
         transaction.set_data("error.type", type(error).__qualname__)
 
-    return mark
+    return mark_failed
 
 
 def _report_dead_letter(job: GivenUpJob, **_: Any) -> None:
@@ -160,14 +163,17 @@ def _report_dead_letter(job: GivenUpJob, **_: Any) -> None:
 
 
 def _capture_exception(error: BaseException) -> None:
-    """Capture an exception, even a second time.
+    """Send an exception to Sentry, even if it was already sent for another job.
 
-    Version 3.x captures an exception only once, but jobs can share one, such as that of a failed ``Future``.
+    SDK 3.x ignores an exception object that it has seen before. But several jobs can fail with the same
+    object, such as the exception of a shared ``Future``.
     """
-    marks = vars(error)
-    if marks.get("_reported_by_backwave"):  # otherwise the handler captured it, and that event is enough
-        marks.pop("_handled_by_sentry", None)
-    marks["_reported_by_backwave"] = True
+    attributes = vars(error)
+    # Clear the SDK's "already seen" flag only if this module sent the exception before. If the handler sent
+    # it, that event is enough.
+    if attributes.get("_reported_by_backwave"):
+        attributes.pop("_handled_by_sentry", None)
+    attributes["_reported_by_backwave"] = True
     sentry_sdk.capture_exception(error)
 
 
@@ -189,7 +195,7 @@ def _filter_event(event: Any, hint: Any) -> Any:
     return event
 
 
-# With SDK 1.x this module reports nothing, so the events from log lines must not be dropped.
+# Skip this for SDK 1.x, which this module can't report to. There the events from log lines must be kept.
 if hasattr(sentry_sdk, "isolation_scope"):
     job_given_up.connect(_report_dead_letter)
     sentry_sdk.scope.add_global_event_processor(_filter_event)

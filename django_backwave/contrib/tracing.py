@@ -18,7 +18,7 @@ TRACE_OPEN_SECONDS = 600.0
 
 _BATCH_HEADER = "trace-batch"
 
-#: Marks an attempt's span with its failure.
+#: A function that marks an attempt's span as failed with the given exception.
 type FailureMarker = Callable[[BaseException], None]
 
 
@@ -33,32 +33,36 @@ def suppress_and_log(consequence: str) -> Iterator[None]:
 
 @contextmanager
 def trace_attempt(
-    context: JobContext, begin: Callable[[JobContext, ExitStack], FailureMarker]
+    context: JobContext, start_span: Callable[[JobContext, ExitStack], FailureMarker]
 ) -> Iterator[None]:
-    """Wrap a handler in the contexts that ``begin`` puts on the stack.
+    """Run the block inside a span that ``start_span`` starts by entering its contexts on the given stack.
 
-    The stack never sees the handler's exception, because a tracing library would treat a snooze as an error.
+    The handler's exception is not passed to those contexts, because a tracing library would treat even a
+    snooze as an error. Real failures are recorded with the function that ``start_span`` returns.
     """
-    stack, mark, failure = ExitStack(), None, None
+    stack, mark_failed, failure = ExitStack(), None, None
     try:
         with suppress_and_log("the handler runs without a span"):
-            mark = begin(context, stack)
+            mark_failed = start_span(context, stack)
         yield
     except BaseException as error:
         failure = error if is_failure(error, context) else None
         raise
     finally:
         failure = context._notes.caught if failure is None else failure
-        if mark is not None and failure is not None:
+        if mark_failed is not None and failure is not None:
             with suppress_and_log("the span does not show the failure"):
-                mark(failure)
-        del failure  # its traceback holds this frame
+                mark_failed(failure)
+        del failure  # break a reference cycle: the exception's traceback refers to this frame
         with suppress_and_log("the span may be lost"):
             stack.close()
 
 
 def trace_headers(name: str, parent: str | None) -> dict[str, Any]:
-    """Return a job's headers: only the parent's id, because visitors control baggage and trace state."""
+    """Return the job headers that store the enqueuing span's id under ``name``.
+
+    Baggage and trace state are not stored, because a site's visitors can set them in their requests.
+    """
     if not parent:
         return {}
     return {name: parent, _BATCH_HEADER: True} if batch_size.get() > 1 else {name: parent}
@@ -90,7 +94,7 @@ def describe_attempt_span(context: JobContext) -> tuple[str, dict[str, Any]]:
 
 
 def is_failure(error: BaseException, context: JobContext) -> bool:
-    """Whether an exception marks the span. A snooze, a cancel and a shutdown don't."""
+    """Whether an exception should mark the span as failed. A snooze, a cancel and a shutdown shouldn't."""
     if isinstance(error, Stopped | CancelledError):
         return context._switch.reason in (None, StopReason.TIMEOUT)
     return not isinstance(error, Snooze)

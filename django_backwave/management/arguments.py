@@ -16,26 +16,26 @@ from django_backwave.operations.names import known_queues, warn_if_unknown
 
 logger = get_logger("names")
 
-MAX_SECONDS = 10**7  # seconds
+MAX_SECONDS = 10**7
 MAX_DAYS = 100_000
 
 
-def int_parser(least: int, most: int) -> Callable[[str], int]:
+def int_parser(minimum: int, maximum: int) -> Callable[[str], int]:
     """Return a parser of whole numbers between two bounds."""
 
     def parse(text: str) -> int:
-        if not (text.isascii() and text.isdecimal() and least <= int(text) <= most):
+        if not (text.isascii() and text.isdecimal() and minimum <= int(text) <= maximum):
             raise argparse.ArgumentTypeError(
-                f"must be a whole number between {least:,} and {most:,}, got {text!r}."
+                f"must be a whole number between {minimum:,} and {maximum:,}, got {text!r}."
             )
         return int(text)
 
     return parse
 
 
-def seconds_parser(least: float) -> Callable[[str], float]:
-    """Return a parser of durations in seconds, with ``least`` as the minimum."""
-    return float_parser(least, MAX_SECONDS, "seconds")
+def seconds_parser(minimum: float) -> Callable[[str], float]:
+    """Return a parser of durations in seconds, with ``minimum`` as the minimum."""
+    return float_parser(minimum, MAX_SECONDS, "seconds")
 
 
 def parse_days(text: str) -> float:
@@ -43,7 +43,7 @@ def parse_days(text: str) -> float:
     return float_parser(0, MAX_DAYS, "days")(text)
 
 
-def float_parser(least: float, most: float, unit: str) -> Callable[[str], float]:
+def float_parser(minimum: float, maximum: float, unit: str) -> Callable[[str], float]:
     """Return a parser of numbers between two bounds. ``unit`` appears in its messages."""
 
     def parse(text: str) -> float:
@@ -51,12 +51,12 @@ def float_parser(least: float, most: float, unit: str) -> Callable[[str], float]
             value = float(text)
         except ValueError:
             value = math.nan
-        if not least <= value <= most:  # refuses NaN, too
+        if not minimum <= value <= maximum:  # refuses NaN, too
             raise argparse.ArgumentTypeError(
-                f"must be a number of {unit} between {least:,g} and {most:,}, got {text!r}."
+                f"must be a number of {unit} between {minimum:,g} and {maximum:,}, got {text!r}."
             )
         if warning := misread_warning(text, unit):
-            sys.stderr.write(f"Warning: {warning}\n")  # like argparse, because the log may go elsewhere
+            sys.stderr.write(f"Warning: {warning}\n")  # not logged, as the log may not reach the terminal
         return value
 
     return parse
@@ -73,15 +73,16 @@ def validate_queue_option(given: Iterable[str] | None, option: str) -> list[str]
     return texts
 
 
-def resolve_queue_names(typed: Sequence[str], using: str) -> tuple[str, ...]:
+def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
     """Return the queue names in these option values without duplicates, and warn about suspicious ones.
 
-    A value names each of its cleaned, comma-separated parts, and also the queue with exactly the whole value
-    as its name. That queue is included even if it is unknown, because its first job may come later.
+    Each value is split at commas into queue names. A queue's name may itself contain commas or spaces, so
+    the whole value is included as a name too. That is done even if no such queue is known, because its
+    first job may be enqueued later.
     """
-    known = known_queues(using) if typed else ()
+    known = known_queues(using) if values else ()
     found: list[str] = []
-    for text in typed:
+    for text in values:
         parts = [read_name(part, known) for part in split_queues(text)]
         if text in known:
             check_queue_and_warn(text, "the command")

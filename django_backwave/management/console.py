@@ -151,7 +151,8 @@ def _is_foreign_record(record: logging.LogRecord) -> bool:
 def _filter_for_celery_handler(record: logging.LogRecord) -> bool:
     """Whether Celery's handler should print a record.
 
-    Celery's format wouldn't name a job that is no Celery task, so this function prints such records itself.
+    Celery's log format only names Celery tasks. So a record that another kind of job logs is printed here,
+    in the package's format with the job's name, and is hidden from Celery's handler.
     """
     job = running_job.get()[0]
     if job is None or job.schema == celery.SCHEMA or _is_package_record(record) or logging.lastResort is None:

@@ -66,14 +66,14 @@ def wait_for_database(alias: str | None) -> None:
         time.sleep(1)
 
 
-def retry_while_server_full[T](start: Callable[[], T], *, within: float) -> T:
+def retry_while_server_full[T](step: Callable[[], T], *, within: float) -> T:
     """Call a startup step, and retry for ``within`` seconds while the server has no free connection."""
-    connect_retry.install()  # this also detects a full pooler
+    connect_retry.install()  # lets a connection pooler that is full count as a full server too
     end, has_logged = clock.monotonic() + within, False
     while True:
         try:
             with connect_timeout.override(connect_timeout.NO_WAIT):
-                return start()
+                return step()
         except (CommandError, DatabaseError) as error:
             refusal = error.__cause__ if isinstance(error, CommandError) else error
             if refusal is None or not is_server_full(refusal) or clock.monotonic() >= end:
@@ -92,7 +92,8 @@ def require_worker_database(alias: str | None) -> str:
     sqlite_memory.enable_table_lock_waits()
     if not connections[using].in_atomic_block:
         connections[using].close()
-    # Use a new thread, as the worker does, because a new thread doesn't inherit this thread's schema.
+    # Check in a new thread, because the worker's threads open new connections too. This thread's connection
+    # may have been switched to another schema, for example by django-tenants.
     with _unreachable_as_command_error(using), ThreadPoolExecutor(1) as thread:
         lacking = thread.submit(_missing_schema_for_worker, using).result()
     if lacking:
@@ -126,11 +127,11 @@ def _unreachable_as_command_error(using: str) -> Iterator[None]:
 
 
 def find_handler_database(using: str, *, name: str) -> str:
-    """Return the alias under which handlers reach the worker's database ``using``.
+    """Return the database alias that handlers should use, given the worker's alias ``using``.
 
-    If ``using`` and the jobs' database are the same database, return the jobs' alias, because handlers write
-    and open transactions through that one. Otherwise return ``using``. The worker's ``name`` serves to test
-    whether they are the same. Raises CommandError if the jobs' database is unreachable.
+    If ``using`` is a second alias of the jobs' database, return the jobs' own alias, because handlers write
+    and open transactions through that one. Otherwise return ``using``. ``name`` is the worker's name, which
+    the comparison of the two databases needs. Raises CommandError if the jobs' database is unreachable.
     """
     jobs_alias = jobs_database()
     if jobs_alias == using:
@@ -144,6 +145,6 @@ def find_handler_database(using: str, *, name: str) -> str:
         ) from error
 
 
-def other_databases(given: str | None) -> list[str]:
+def other_databases(database_option: str | None) -> list[str]:
     """Return the databases to check besides the jobs' database. With ``--database`` there are none."""
-    return [] if given else aliases_with_jobs()[1:]
+    return [] if database_option else aliases_with_jobs()[1:]

@@ -6,7 +6,10 @@ from django_backwave.management.safe_output import EscapingCommand
 
 
 class ExitCodeCommand(EscapingCommand):
-    """Skips the system checks, because a failed check would exit with 1, which has another meaning here."""
+    """A command that reports its findings through its exit code.
+
+    It skips the system checks, because a failed check exits with 1, which would look like a finding.
+    """
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Execute the command without the system checks."""

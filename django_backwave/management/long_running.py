@@ -7,7 +7,7 @@ from django.core.management.base import CommandError
 from django_backwave import system
 from django_backwave.worker.processes import memory
 
-#: An upper bound that only catches typos.
+#: The maximum for ``--max-memory``. It is meant to catch typos, and is not a technical limit.
 MAX_MEGABYTES = 2**20
 
 

@@ -19,8 +19,8 @@ type MemberValues = dict[str, str]
 
 
 def key_enum_members(task: BackWaveTask) -> MemberValues:
-    """Return the members that can become a part of a job's key."""
-    values: dict[str, set[str]] = {}  # a set, because two classes may have one name
+    """Return the names and values of the enum members that can appear in a job's unique key."""
+    values: dict[str, set[str]] = {}  # several values per name, as two enum classes may have the same name
     for kind in _key_enum_classes(task):
         for name, member in kind.__members__.items():
             values.setdefault(f"{kind.__qualname__}.{name}", set()).add(_stable_repr(member))
@@ -30,7 +30,8 @@ def key_enum_members(task: BackWaveTask) -> MemberValues:
 def _key_enum_classes(task: BackWaveTask) -> list[type[Enum]]:
     """Return the enum classes whose members can reach a job's key.
 
-    A key function sees all arguments at any depth. A key format sees only the arguments that it names.
+    A key function can use every argument, however deeply nested. A key that is a format string can only use
+    the arguments that it names.
     """
     match task.key:
         case keys.KeyFunction():
@@ -43,7 +44,7 @@ def _key_enum_classes(task: BackWaveTask) -> list[type[Enum]]:
     defaults = [parameters[name].default for name in names if name in parameters]
     types += _enum_classes_in(defaults)
     found, hints = DeclaredClasses(), hints_of(unwrap(task.func))
-    # ``exact`` includes Django's choices, because a key uses their values too.
+    # Pass ``exact`` so that Django's Choices enums are collected too, because their values also enter keys.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
     return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
 
@@ -60,7 +61,7 @@ def _enum_classes_in(values: Iterable[Any]) -> Iterator[type]:
 
 
 def _stable_repr(value: Any) -> str:
-    """Return a string that is the same in every process, unlike a set's order or many reprs."""
+    """Return a repr that is the same in every process. ``repr()`` varies for sets and for many objects."""
     match value := keys.to_key_part(value):
         case None | str() | int() | float() | bytes():
             return repr(value)
@@ -77,7 +78,7 @@ def _stable_repr(value: Any) -> str:
 
 
 def member_breakages(before: MemberValues, after: MemberValues) -> Iterator[str]:
-    """Yield a line for each member whose value has changed, or that is gone and not clearly renamed."""
+    """Yield a message per enum member whose value has changed, or that is gone and not clearly renamed."""
     known, kept = Counter(map(_class_name_of, before)), set(map(_class_name_of, after))
     for name, old in sorted(before.items()):
         # A class that is gone may have been renamed, so compare with every new class.
@@ -91,7 +92,8 @@ def member_breakages(before: MemberValues, after: MemberValues) -> Iterator[str]
                 "Enqueues will not find the existing generations, so their work may be done twice. Keep the "
                 "old value; with auto(), add new members at the end."
             )
-        # If a member was also added, a rename looks the same as the new member taking over the old value.
+        # The member's name is gone. Accept that as a rename only if its value still exists and the class has
+        # no more members than before. Otherwise a new member may have taken over the old value.
         elif not values and (old not in members.values() or len(members) > known[_class_name_of(name)]):
             yield (
                 f"{name} is gone, and its value {old} may be gone too, or mean something else. Then enqueues "

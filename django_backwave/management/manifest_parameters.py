@@ -11,10 +11,11 @@ type ParameterTypes = dict[str, list[str]]
 
 _JSON = "JSON"
 
-#: Precedes a model's label.
+#: The prefix that marks a type name as a Django model, as in "row of shop.Order".
 _ROW_PREFIX = "row of "
 
-#: Added to the types if the handler is decorated, because then a primary key can't stand for a row.
+#: Added to a parameter's type names if the handler has a decorator. For such a handler, a stored primary key
+#: is not loaded as a model instance.
 _DECORATED = "(decorated)"
 
 
@@ -38,13 +39,18 @@ def _type_name(task: BackWaveTask, kind: Any) -> str:
 
 
 def parameter_breakages(before: ParameterTypes, after: ParameterTypes, names: set[str]) -> Iterator[str]:
-    """Yield a line per parameter in ``names`` whose stored values the handler may no longer accept."""
+    """Yield a message per parameter in ``names`` whose stored values the handler may no longer accept."""
     for name in sorted(names):
-        olds, news = before.get(name, [_JSON]), after.get(name, [_JSON])
-        reads_row = len(news) == 1 and news[0].startswith(_ROW_PREFIX)  # from a stored primary key
-        olds, news = ([each for each in kinds if each != _DECORATED] for kinds in (olds, news))
-        if gone := [each for each in olds if each not in news and not (each == _JSON and reads_row)]:
+        old_types, new_types = before.get(name, [_JSON]), after.get(name, [_JSON])
+        # A parameter that takes only a model also accepts a JSON value, which is loaded as a primary key.
+        reads_row = len(new_types) == 1 and new_types[0].startswith(_ROW_PREFIX)
+        old_types, new_types = (
+            [each for each in kinds if each != _DECORATED] for kinds in (old_types, new_types)
+        )
+        if gone := [
+            each for each in old_types if each not in new_types and not (each == _JSON and reads_row)
+        ]:
             yield (
                 f"stored jobs may bring {' or '.join(gone)} for {name!r}, which now takes "
-                f"{' or '.join(news)}. Let the handler and its annotation take both until none is left."
+                f"{' or '.join(new_types)}. Let the handler and its annotation take both until none is left."
             )

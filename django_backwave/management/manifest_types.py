@@ -1,4 +1,4 @@
-"""Lists the classes that a job declares, and finds breaking changes to them."""
+"""Lists the classes that a job's arguments may contain, and finds breaking changes to them."""
 
 from collections.abc import Iterator
 from enum import Enum, Flag
@@ -7,16 +7,17 @@ from django_backwave.client.arguments.declared_classes import find_declared_clas
 from django_backwave.client.arguments.objects import field_defaults
 from django_backwave.client.jobs import BackWaveTask
 
-#: The members or fields of each class, by its name.
+#: Maps a class's name to the names of its enum members or fields.
 type DeclaredTypes = dict[str, list[str]]
 
-#: Follows the name of a field that has a default, as in a manifest's signatures.
+#: The suffix that marks a field as having a default value, as in ``note=...``.
 _OPTIONAL_SUFFIX = "=..."
 
-#: Precedes the name of a member of an enum.
+#: The prefix that distinguishes an enum member's name from a field's name.
 _MEMBER_PREFIX = "."
 
-#: Added to the members of a ``Flag``, because stored calls may combine several members, or have none.
+#: An extra entry that marks an enum as a ``Flag``. A stored Flag value may combine several members, or none,
+#: so turning the class into a plain enum is a breaking change.
 _FLAG_MARKER = ".|"
 
 
@@ -40,31 +41,35 @@ def _member_or_field_names(kind: type) -> list[str]:
 
 
 def type_breakages(before: DeclaredTypes, after: DeclaredTypes) -> Iterator[str]:
-    """Yield each change of the classes that stored calls may not survive."""
-    for name, olds in sorted(before.items()):
+    """Yield a message for each change to a class that could make stored arguments unreadable."""
+    for name, old_members in sorted(before.items()):
         if name not in after:
             yield (
                 f"the class {name} is no longer declared, and stored jobs that have it would be quarantined. "
                 "Keep it in types until none is left."
             )
         else:
-            yield from _class_breakages(name, olds, after[name])
+            yield from _class_breakages(name, old_members, after[name])
 
 
-def _class_breakages(name: str, olds: list[str], news: list[str]) -> Iterator[str]:
-    kept = {part.removesuffix(_OPTIONAL_SUFFIX) for part in news}
-    if _FLAG_MARKER in olds and _FLAG_MARKER not in news:
+def _class_breakages(name: str, old_members: list[str], new_members: list[str]) -> Iterator[str]:
+    kept = {part.removesuffix(_OPTIONAL_SUFFIX) for part in new_members}
+    if _FLAG_MARKER in old_members and _FLAG_MARKER not in new_members:
         yield (
             f"{name} is no longer a Flag, and stored jobs that have several of its members, or none, would "
             "be quarantined. Keep it a Flag until none is left."
         )
-    for gone in sorted({part.removesuffix(_OPTIONAL_SUFFIX) for part in olds} - kept - {_FLAG_MARKER}):
+    for gone in sorted({part.removesuffix(_OPTIONAL_SUFFIX) for part in old_members} - kept - {_FLAG_MARKER}):
         yield (
             f"{name}.{gone.removeprefix(_MEMBER_PREFIX)} is gone, and stored jobs that have it would be "
             "quarantined. Keep it until none is left."
         )
-    for part in news:
-        if part not in olds and not part.startswith(_MEMBER_PREFIX) and not part.endswith(_OPTIONAL_SUFFIX):
+    for part in new_members:
+        if (
+            part not in old_members
+            and not part.startswith(_MEMBER_PREFIX)
+            and not part.endswith(_OPTIONAL_SUFFIX)
+        ):
             yield (
                 f"stored jobs may lack {name}.{part}, and would be quarantined. Give that field a default "
                 "that needs neither validation nor other fields."

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from django.conf import settings
 
-#: The search stops after this many nested folders without a module. A namespace package may have none.
+#: The search stops below this many nested folders that contain no module. It can't stop at the first such
+#: folder, because a namespace package may contain only subfolders.
 MAX_DEPTH_WITHOUT_MODULES = 2
 
 #: A folder with more entries is assumed to hold data, unless it is a regular package.
@@ -35,17 +36,17 @@ def project_folders(imported: Iterable[Path]) -> set[Path]:
 def modules_in(folders: Iterable[Path]) -> Iterator[Path]:
     """Yield the modules in these folders, and in the packages below them."""
     given = set(folders)
-    passed = given | {Path(settings.MEDIA_ROOT).resolve()} if settings.MEDIA_ROOT else given
-    left = [(folder, 0) for folder in given]
-    while left:
-        folder, bare = left.pop()
+    skipped = given | {Path(settings.MEDIA_ROOT).resolve()} if settings.MEDIA_ROOT else given
+    pending = [(folder, 0) for folder in given]
+    while pending:
+        folder, empty_depth = pending.pop()
         entries = _list_code_folder(folder, is_code=folder in given)
         modules = [folder / entry.name for entry in entries if _MODULE_FILE_PATTERN.fullmatch(entry.name)]
         yield from modules
-        bare = 0 if modules or folder in given else bare + 1
-        if bare < MAX_DEPTH_WITHOUT_MODULES:
+        empty_depth = 0 if modules or folder in given else empty_depth + 1
+        if empty_depth < MAX_DEPTH_WITHOUT_MODULES:
             below = {folder / entry.name for entry in entries if _can_be_package(entry)}
-            left += [(each, bare) for each in below - passed]
+            pending += [(each, empty_depth) for each in below - skipped]
 
 
 def _list_code_folder(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:

@@ -32,10 +32,11 @@ RESTART_EXIT_CODE = 3
 #: Seconds that a handler may keep running after a code change, before it is told to stop.
 RELOAD_TIMEOUT = 2.0
 
-#: Seconds that the watched process gets to exit after a stop. This exceeds its supervisor's maximum.
+#: Seconds to wait for the watched process to exit before killing it. This is longer than the supervisor
+#: inside that process can take to stop its workers.
 STOP_TIMEOUT = 30.0
 
-#: Seconds between polls of the watched process and the companions.
+#: Seconds between checks of whether the watched process or a program of ``--with`` has exited.
 POLL_SECONDS = 0.1
 
 _RELOADER_PID_VARIABLE = "BACKWAVE_RELOADER"
@@ -46,7 +47,7 @@ def run_with_reload(
 ) -> None:
     """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that.
 
-    The ``companions`` are not replaced: ``runserver`` has a reloader of its own.
+    The ``companions``, which are the programs of ``--with``, keep running, as ``runserver`` reloads itself.
     """
     if not settings.DEBUG:
         raise CommandError("--reload is for development: it needs DEBUG = True.")
@@ -62,7 +63,10 @@ def reloader_pid() -> int:
 
 
 def disable_template_cache() -> None:
-    """Turn off template caching in this process. Django clears its cache only in the watching process."""
+    """Turn off template caching in this process, so that edited templates take effect.
+
+    Django's reloader clears the template cache only in the process that watches the files.
+    """
     cached.Loader.get_template = base.Loader.get_template  # type: ignore[method-assign]
 
 
@@ -70,8 +74,8 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
     is_ending = False
     startup = StartupContext.capture(owns_process=True)
 
-    def watched() -> None:
-        startup.apply()  # Django calls this function in a new thread
+    def run_watched() -> None:
+        startup.apply()  # Django calls this function in a new thread, which lacks the main thread's context
         started = time.time()
         try:
             run()
@@ -85,39 +89,41 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
             is_ending = True
             sys.exit(0)
 
-    def take_signals(**_: Any) -> None:
+    def install_signal_handlers(**_: Any) -> None:
         for number in signals.stop_signals():
             signal.signal(number, end)
 
-    autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own
+    # Install the signal handlers only once the reloader has started, because Django sets its own before that.
+    autoreload.autoreload_started.connect(install_signal_handlers)
     autoreload.autoreload_started.connect(_watch_all_modules)
     autoreload.file_changed.connect(_restart_for_translations)
     system.listen_for_stop()
     try:
-        autoreload.run_with_reloader(watched)
+        autoreload.run_with_reloader(run_watched)
     finally:
         is_ending = True
         stop()
 
 
 def _restart_until_stopped(companions: Companions) -> int:
-    """Restart the watched process whenever it asks, and also after an error in the models or the settings.
+    """Run the watched process, and restart it after a code change, until stopped. Return the exit code.
 
-    Django survives such errors only for ``runserver``. Any other command exits with 1 before watching a file.
+    If the process exits with 1, wait for a code change and then restart it too. Django exits that way after
+    an error in the models or settings, for every command except ``runserver``.
     """
     arguments = autoreload.get_child_arguments()
     environment = starting_environment() | {
         autoreload.DJANGO_AUTORELOAD_ENV: "true",
         _RELOADER_PID_VARIABLE: str(os.getpid()),
     }
-    if getattr(sys.stdout, "write_through", False):  # python -u
+    if getattr(sys.stdout, "write_through", False):  # started with python -u, so pass that on to the child
         environment.setdefault("PYTHONUNBUFFERED", "1")
-    heard = signals.StopSignals(companions.kill)
+    stop_signals = signals.StopSignals(companions.kill)
 
     def is_over() -> bool:
-        return companions.poll() or heard.first is not None
+        return companions.poll() or stop_signals.first is not None
 
-    with signals.handling_stop_signals(heard):
+    with signals.handling_stop_signals(stop_signals):
         companions.start()
         while True:
             started = time.time()
@@ -129,12 +135,15 @@ def _restart_until_stopped(companions: Companions) -> int:
             if is_over() or status not in (1, RESTART_EXIT_CODE):
                 break
         code = 0 if is_over() else process.returncode
-        _stop_children(process, companions, asked=heard.first is not None)
+        _stop_children(process, companions, asked=stop_signals.first is not None)
     return companions.code or code
 
 
 def _stop_children(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
-    """Stop the watched process and the companions, and wait, so that the shell's prompt comes last."""
+    """Stop the watched process and the programs of ``--with``.
+
+    Waits until they have exited, so that none of their output appears after the shell's prompt.
+    """
     system.forward_stop(process, was_signalled=asked)
     companions.stop(asked=asked)
     while companions.are_running:
@@ -148,7 +157,8 @@ def _stop_children(process: subprocess.Popen[bytes], companions: Companions, *, 
 def _restart_after_fix(error: Exception, started: float) -> NoReturn:
     """Print an error, wait for a code change, and exit for a restart.
 
-    Django alone would watch only the imported modules and the module at fault.
+    This waits for a change in any module of the project. Django would only watch the modules that were
+    imported, and the one that raised the error.
     """
     cause = error.__cause__ if isinstance(error, ImportError) and error.__cause__ else error
     if isinstance(cause, CommandError):
@@ -159,16 +169,16 @@ def _restart_after_fix(error: Exception, started: float) -> NoReturn:
     end_process(RESTART_EXIT_CODE)
 
 
-def _wait_for_change(started: float, *further: str, unless: Callable[[], bool] = lambda: False) -> None:
+def _wait_for_change(started: float, *extra_files: str, unless: Callable[[], bool] = lambda: False) -> None:
     """Block until the project's code changes. Return immediately if it changed during the failed start."""
-    own = project_folders(
-        [*_list_files_with_retry(autoreload.iter_all_python_module_files), *map(Path, further)]
+    folders = project_folders(
+        [*_list_files_with_retry(autoreload.iter_all_python_module_files), *map(Path, extra_files)]
     )
-    before, now = _module_mtimes(own), time.time()
+    before, now = _module_mtimes(folders), time.time()
     if unless() or any(started < changed <= now for changed in before.values()):
         return
     sys.stderr.write("Stopped by an error. Waiting for the code to change.\n")
-    while _module_mtimes(own) == before and not unless():
+    while _module_mtimes(folders) == before and not unless():
         time.sleep(autoreload.StatReloader.SLEEP_TIME)
 
 
@@ -183,15 +193,16 @@ def _module_mtimes(folders: Iterable[Path]) -> dict[Path, float]:
 
 def _watch_all_modules(sender: Any, **_: Any) -> None:
     """Make the reloader also watch unimported modules, because a handler in another process may use them."""
-    imported, own = (
+    imported, folders = (
         sender.watched_files,
         project_folders(_list_files_with_retry(autoreload.iter_all_python_module_files)),
     )
-    at_start = set(modules_in(own))
+    at_start = set(modules_in(folders))
 
     def watched_files(**given: Any) -> list[Path]:
-        modules = set(modules_in(own))
-        for new in modules - at_start:  # Django ignores new files, but this may be an app's first jobs.py
+        modules = set(modules_in(folders))
+        # Restart for a new module. Django ignores new files, but this one may be an app's first jobs.py.
+        for new in modules - at_start:
             autoreload.trigger_reload(str(new))
         return [*_list_files_with_retry(partial(imported, **given)), *modules]
 
@@ -199,7 +210,7 @@ def _watch_all_modules(sender: Any, **_: Any) -> None:
 
 
 def _restart_for_translations(file_path: Path, **_: Any) -> None:
-    """Restart when a translation file changes. Django would only clear the cache of this process."""
+    """Restart when a translation file changes, because the workers' processes cache translations."""
     if file_path.suffix == ".mo":
         autoreload.trigger_reload(str(file_path))
 

@@ -1,6 +1,7 @@
 """The base class of all commands. It keeps an unencodable character in the output from failing a command.
 
-On Windows, a pipe or a file has a code page such as cp1252. Elsewhere, a legacy locale has the same effect.
+Such characters occur on Windows, where a pipe or file uses a code page such as cp1252, and on other systems
+under a locale that isn't UTF-8.
 """
 
 import codecs
@@ -29,7 +30,7 @@ class EscapingCommand(BaseCommand):
             super().print_help(prog_name, subcommand)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Escape under ``call_command`` too, and restore the caller's streams afterwards."""
+        """Turn on escaping for the duration of a ``call_command``, and then restore the caller's streams."""
         with (
             _escape_unencodable(options.get("stdout") or sys.stdout),
             _escape_unencodable(options.get("stderr")),

@@ -15,20 +15,20 @@ from django_backwave.management.safe_output import EscapingCommand
 from django_backwave.store.database.errors import one_line_message
 
 
-def add_shard_option(parser: CommandParser, what: str) -> None:
+def add_shard_option(parser: CommandParser, help_prefix: str) -> None:
     """Declare ``--shard``."""
     parser.add_argument(
         "--shard",
         action="append",
         dest="shards",
         metavar="ALIAS",
-        help=f"{what}: repeat the option, separate aliases by commas, or write all.",
+        help=f"{help_prefix}: repeat the option, separate aliases by commas, or write all.",
     )
 
 
-def resolve_shard_aliases(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
+def resolve_shard_aliases(values: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
     """Return the aliases that ``--shard`` names. ``all`` includes the default jobs' database too."""
-    if not typed:
+    if not values:
         return []
     try:
         known = conf.job_databases() if conf.shards() else []
@@ -37,7 +37,7 @@ def resolve_shard_aliases(typed: Sequence[str] | str | None, *, returncode: int 
     if not known:
         raise CommandError('--shard needs BACKWAVE["SHARDS"], which is empty.', returncode=returncode)
     found: list[str] = []
-    for text in [typed] if isinstance(typed, str) else typed:
+    for text in [values] if isinstance(values, str) else values:
         for alias in [text] if text in known else map(clean_input, text.split(",")):
             if alias not in (*known, "all"):
                 remedy = f"There are: {', '.join(known)}, and all."
@@ -47,9 +47,10 @@ def resolve_shard_aliases(typed: Sequence[str] | str | None, *, returncode: int 
 
 
 def databases_for_checks() -> list[str] | None:
-    """Return ``databases`` for the system checks. With shards it is empty, because one may be unreachable.
+    """Return the ``databases`` argument for Django's system checks: an empty list with shards, or else None.
 
     Since Django 6.1, the model checks connect to each MariaDB or MySQL alias unless ``databases`` is given.
+    One unreachable shard would then keep the command from starting.
     """
     with suppress(ImproperlyConfigured):  # the system checks report that error
         return [] if conf.shards() else None
@@ -78,7 +79,7 @@ class ShardedCommand(ShardSafeCommand):
         add_shard_option(parser, "Do it for each of these shards")
 
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
-        """Work on ``options["database"]``; return the exit code, and what ``--json`` prints."""
+        """Run the command on ``options["database"]``. Return the exit code and the data for ``--json``."""
         raise NotImplementedError
 
     def handle(self, **options: Any) -> None:

@@ -15,7 +15,7 @@ from django_backwave.monitoring.findings import monitored_schedules
 from django_backwave.monitoring.reads import limits
 from django_backwave.monitoring.reads.metrics import Metrics
 
-#: The number of lanes that are listed, the longest first.
+#: The maximum number of lanes that the status lists. Those with the most waiting jobs come first.
 MAX_LANES = 20
 
 

@@ -24,7 +24,8 @@ def parse_companion(text: str, *, pythonpath: str | None, reloads: bool) -> Comp
         advice = "runserver restarts when code changes, but the workers keep the old code. Add --reload."
         mistakes.log("workers_not_reloaded", "", advice)
     if name in get_commands():
-        further = [f"--pythonpath={pythonpath}"] if pythonpath else []  # --settings is in the environment
+        # Pass on --pythonpath. The child inherits --settings anyway, through DJANGO_SETTINGS_MODULE.
+        further = [f"--pythonpath={pythonpath}"] if pythonpath else []
         return Companion(name, [*_manage_py_prefix(text), name, *further, *arguments])
     # Search the virtual environment too, because a service runs .venv/bin/python without activating it.
     scripts = [sysconfig.get_path("scripts")] if sys.prefix != sys.base_prefix else []
@@ -52,11 +53,12 @@ def _split_command(text: str) -> list[str]:
 
 def _manage_py_prefix(text: str) -> list[str]:
     """Return this process's command line up to, but not including, the command's name."""
-    if not sys.argv[1:] or sys.argv[1] not in get_commands():  # such a script would start itself endlessly
+    # Refuse a script that takes no command name: it would run the worker again, whatever name is appended.
+    if not sys.argv[1:] or sys.argv[1] not in get_commands():
         raise _option_error(text, f"{sys.argv[0]} takes no command's name. Write: python manage.py {text}")
     command_line = own_command_line()
     return command_line[: command_line.index(sys.argv[1])]
 
 
-def _option_error(text: str, why: str) -> CommandError:
-    return CommandError(f"--with {text!r}: {why}", returncode=2)
+def _option_error(text: str, problem: str) -> CommandError:
+    return CommandError(f"--with {text!r}: {problem}", returncode=2)

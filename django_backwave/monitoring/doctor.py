@@ -1,4 +1,4 @@
-"""Runs the doctor: the checks of ``doctor_checks/``, and the rules with the doctor's thresholds."""
+"""Runs the doctor: the checks of ``doctor_checks/``, and the monitoring rules of ``rules.py``."""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
@@ -18,7 +18,7 @@ from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store.reads.pauses import MAX_NAMED
 from django_backwave.store.reads.queues import MAX_COUNT
 
-#: The rule checks that report an error and not a warning, because they find rows this package never writes.
+#: The checks whose findings are errors instead of warnings, because this package never writes such rows.
 ERROR_CHECKS = {"stranded-children"}
 
 RULE_CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
@@ -42,15 +42,16 @@ def run_all_checks(
         dead=max(MAX_COUNT, limits.dead + 1), waiting=max(MAX_COUNT, limits.dead + 1), children=limits.rows
     )
     metrics = Metrics(using, bounds, is_main=True, now=now)
-    elsewhere = [Metrics(each, bounds) for each in others]
+    other_metrics = [Metrics(each, bounds) for each in others]
     rule_groups = [
-        CheckGroup((check,), partial(_check_rules, check, metrics, elsewhere, limits))
+        CheckGroup((check,), partial(_check_rules, check, metrics, other_metrics, limits))
         for check in RULE_CHECKS
     ]
     rule_groups.append(CheckGroup(("undeclared-steps",), partial(_check_steps, known, limits, using)))
     all_groups = list(all_check_groups(known, rule_groups, limits, using, now))
-    if elsewhere:  # last, because the rules' reads reveal which databases don't answer
-        all_groups.append(CheckGroup(("other-databases",), partial(_check_other_databases, elsewhere)))
+    # Run this check last: it reports the other databases on which the earlier checks' queries have failed.
+    if other_metrics:
+        all_groups.append(CheckGroup(("other-databases",), partial(_check_other_databases, other_metrics)))
     results = [result for group in all_groups for result in run_check_group(group, limits, using)]
     return _prioritize_write_lock(results)
 
@@ -69,21 +70,23 @@ def _prioritize_write_lock(results: list[CheckResult]) -> list[CheckResult]:
     ]
 
 
-def _check_other_databases(elsewhere: Sequence[Metrics]) -> Iterator[CheckResult]:
-    if away := [each.using for each in elsewhere if each.failed]:
+def _check_other_databases(other_metrics: Sequence[Metrics]) -> Iterator[CheckResult]:
+    if unreachable := [each.using for each in other_metrics if each.failed]:
         yield CheckResult(
             check="other-databases",
             severity=Severity.WARNING,
-            text=" ".join(f"{using}: The database does not answer." for using in away),
+            text=" ".join(f"{using}: The database does not answer." for using in unreachable),
             remedy="The other checks may miss the jobs there. Check the server and the network; "
-            f"backwave_doctor --database {away[0]} shows the error.",
+            f"backwave_doctor --database {unreachable[0]} shows the error.",
         )
 
 
-def _check_steps(known: Collection[str] | None, limits: CheckLimits, using: str) -> Iterator[CheckResult]:
-    if known is None:
+def _check_steps(
+    known_names: Collection[str] | None, limits: CheckLimits, using: str
+) -> Iterator[CheckResult]:
+    if known_names is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
-    declared = {name: task.steps for name in known if (task := registry.resolve(name)) is not None}
+    declared = {name: task.steps for name in known_names if (task := registry.resolve(name)) is not None}
     return steps.check_undeclared_steps(declared, limits, using=using)
 
 
@@ -91,15 +94,17 @@ def _thresholds_from_options(limits: CheckLimits) -> rules.Thresholds:
     """Return the thresholds given as command options. The others come from the setting ``THRESHOLDS``."""
     flags = {"max_due_age": limits.due_age, "max_paused": limits.pause_age, "max_running": limits.running}
     given = rules.thresholds_from_options(flags | {"max_dead": limits.dead})
-    if limits.due_age is not None:  # that option is meant for backlogs, so cap it for the rules below
-        brief = min(conf.threshold("max_standstill", None), limits.due_age)
-        given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), brief)
+    # ``--max-due-age`` is meant for backlogs, and may be large. The rules below find stuck work, so for them
+    # the threshold is at most the setting's ``max_standstill``.
+    if limits.due_age is not None:
+        capped = min(conf.threshold("max_standstill", None), limits.due_age)
+        given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), capped)
         given["schedule-failing"] = rules.ALWAYS_EXCEEDED
     return given
 
 
 def _check_rules(
-    check: str, metrics: Metrics, elsewhere: Sequence[Metrics], limits: CheckLimits
+    check: str, metrics: Metrics, other_metrics: Sequence[Metrics], limits: CheckLimits
 ) -> Iterator[CheckResult]:
     def concerns(source: Metrics) -> list[Concern]:
         rule_names = [name for name, rule in rules.RULES.items() if rule.check == check]
@@ -109,7 +114,7 @@ def _check_rules(
     with skipping_unreadable():
         found = concerns(metrics)
         why_hints = [why_command_hint(found)]
-    for other in (each for each in elsewhere if not (each.failed or each.lacks_tables)):
+    for other in (each for each in other_metrics if not (each.failed or each.lacks_tables)):
         other_concerns = other.read(partial(concerns, other)) or []
         found += [each._replace(text=f"{other.using}: {each.text}") for each in other_concerns]
         if other_concerns:

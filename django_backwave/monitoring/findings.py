@@ -33,31 +33,31 @@ from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.pauses import MAX_NAMED, all_pause_reasons
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
-#: The maximum number of concerns about failed jobs for which the waiting descendants are counted.
+#: Counting the jobs that wait behind a failed job is costly, so it is done for at most this many concerns.
 MAX_DESCENDANT_COUNTS = 10
 
-#: A job name counts as failing after this many equal errors within an hour ...
+#: A job name is reported as failing only after this many errors of the same class within an hour.
 FAILING_MIN_ERRORS = 10
 
-#: ... if none of its jobs succeeded in the last so many minutes.
+#: A job name is not reported as failing if one of its jobs has succeeded within this many minutes.
 FAILING_WINDOW_MINUTES = 30
 
 
 class Concern(NamedTuple):
-    """One finding of a rule.
+    """A possible problem that a monitoring rule has found, such as a late queue.
 
     Attributes:
         value: The seconds or the count that is compared with the rule's threshold.
         model: The admin list to link to. ``query`` has its filters.
-        example: Returns a job to ask ``why()`` about. It may query the database.
-        subject: The topic besides the queue, such as a job name, a job name and an error, or a schedule.
-        brief: Replaces ``text`` among the problems of the health check and of ``backwave_status``.
-        excused: Whether the jobs are paused or due later.
-        word: The badge in the admin's overview.
-        gate: The limit and the tenant. Alerts omit the tenant.
-        moves: Whether the work that causes the wait is making progress, as opposed to being stuck.
+        example: A function that returns the id of an affected job, for ``why()``. It may query the database.
+        subject: What is affected besides the queue: a job name, a job name and an error, or a schedule.
+        brief: A shorter text that the health check and ``backwave_status`` show instead of ``text``.
+        excused: Whether the wait is intended, because the jobs are paused or due later.
+        word: The key of the badge that the admin's overview shows.
+        gate: The name of the limit, with the tenant if it has one. Alerts omit the tenant.
+        is_progressing: Whether the work that causes the wait is making progress, as opposed to being stuck.
         blocker: The id of the running job that causes the wait.
-        is_echo: Whether the concern about a dead letter already covers this one.
+        is_echo: Whether this only repeats a concern about a dead letter.
         number: The count of jobs or attempts that ``text`` mentions.
     """
 
@@ -74,7 +74,7 @@ class Concern(NamedTuple):
     rule: str = ""
     word: str = ""
     gate: str = ""
-    moves: bool = False
+    is_progressing: bool = False
     blocker: str = ""
     is_echo: bool = False
     number: BoundedCount | None = None
@@ -88,7 +88,8 @@ class Concern(NamedTuple):
 def why_command_hint(concerns: Iterable[Concern], database: str | None = None) -> str:
     """Return a hint to run ``backwave_why`` on an example job of each of the first concerns.
 
-    A shell has no job list to link to. Pass ``database`` if the jobs aren't in the command's own database.
+    Commands print this where the admin would link to a job list. Pass ``database`` if the jobs aren't in
+    the database that ``backwave_why`` uses by default.
     """
     command = f"backwave_why --database {database}" if database else "backwave_why"
     jobs = dict.fromkeys(str(job) for each in islice(concerns, MAX_NAMED) if (job := each.example()))
@@ -96,8 +97,8 @@ def why_command_hint(concerns: Iterable[Concern], database: str | None = None) -
     return text % {"command": command, "jobs": ", ".join(jobs)} if jobs else ""
 
 
-def _concern_from_reason(why: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:
-    return Concern(why.text, why.remedy, value, model, **others)
+def _concern_from_reason(reason: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:
+    return Concern(reason.text, reason.remedy, value, model, **others)
 
 
 def _fixed_example(job_id: UUID | None) -> Callable[[], UUID | None]:
@@ -153,7 +154,10 @@ def find_held_by_failed_parent(metrics: Metrics) -> Iterator[Concern]:
 
 
 def _count_held_descendants(metrics: Metrics, queue: str) -> BoundedCount:
-    """Count the descendants of a queue's held jobs. With too many held jobs to read, count none."""
+    """Count the jobs that wait, directly or not, behind a queue's jobs that wait for a failed parent.
+
+    If too many jobs wait for a failed parent, nothing is counted, and the result only has ``more`` set.
+    """
     held_ids = stuck_children.first_held_ids(queue, most=MAX_ROWS_READ + 1, using=metrics.using)
     if len(held_ids) > MAX_ROWS_READ:
         return BoundedCount(more=True)
@@ -163,15 +167,15 @@ def _count_held_descendants(metrics: Metrics, queue: str) -> BoundedCount:
 
 
 def find_stranded_children(metrics: Metrics) -> Iterator[Concern]:
-    """Report children that have no shut latch, or whose parent is gone."""
+    """Report jobs that would wait forever, because their parent is gone or they have no pending parent."""
     if ids := metrics.forgotten_children.stranded:
-        why = build_reason(
+        reason = build_reason(
             "stranded/many" if metrics.forgotten_children.more else "stranded",
             count=len(ids),
             job=str(ids[0]),
         )
         yield _concern_from_reason(
-            why, math.inf, "job", query={"state": "waiting"}, example=_fixed_example(ids[0])
+            reason, math.inf, "job", query={"state": "waiting"}, example=_fixed_example(ids[0])
         )
 
 
@@ -179,14 +183,14 @@ def find_unnotified_children(metrics: Metrics) -> Iterator[Concern]:
     """Report the child that has waited longest for a worker to process the end of its parent."""
     if waits := metrics.forgotten_children.unnotified:
         seconds, job_id = max((seconds, job_id) for job_id, seconds in waits.items())
-        why = build_reason("untold", job=str(job_id), seconds=seconds)
+        reason = build_reason("untold", job=str(job_id), seconds=seconds)
         yield _concern_from_reason(
-            why, seconds, "job", query={"state": "waiting"}, example=_fixed_example(job_id)
+            reason, seconds, "job", query={"state": "waiting"}, example=_fixed_example(job_id)
         )
 
 
 def find_key_waits(metrics: Metrics) -> Iterator[Concern]:
-    """Yield the longest wait of a replacement for an older job of its key, per queue and name."""
+    """Yield the longest wait of a job for an older job with the same unique key, per queue and job name."""
     for concern in _longest_waits(metrics, [(wait, wait.older_id) for wait in metrics.key_waits]):
         paused = metrics.paused
         yield concern._replace(excused=concern.queue in paused.queues or concern.subject in paused.names)
@@ -201,13 +205,17 @@ def find_sequence_waits(metrics: Metrics) -> Iterator[Concern]:
 def _longest_waits(
     metrics: Metrics, waits: Iterable[tuple[KeyWait | SequenceWait, UUID]]
 ) -> Iterator[Concern]:
-    """Return the longest wait per queue and name. ``waits`` pairs each wait with the blocking job's id."""
+    """Return a concern for the longest wait per queue and job name.
+
+    ``waits`` pairs each wait with the id of the job that it waits for.
+    """
     longest: dict[tuple[str, str, bool], Concern] = {}
     for wait, blocker in sorted(waits, key=lambda pair: -pair[0].age):
-        # A longer wait behind a job that makes progress must not hide a wait behind one that hangs.
-        moves = metrics.movement.is_blocker_moving(blocker, wait.queue, wait.age)
-        if (wait.queue, wait.name, moves) not in longest:
-            longest[wait.queue, wait.name, moves] = _concern_from_reason(
+        # Group also by whether the blocking job makes progress. Otherwise a long wait behind a healthy job
+        # would hide a shorter wait behind a job that hangs.
+        is_progressing = metrics.movement.is_blocker_moving(blocker, wait.queue, wait.age)
+        if (wait.queue, wait.name, is_progressing) not in longest:
+            longest[wait.queue, wait.name, is_progressing] = _concern_from_reason(
                 wait.reason(),
                 wait.age,
                 "job",
@@ -215,7 +223,7 @@ def _longest_waits(
                 example=_fixed_example(wait.job_id),
                 queue=wait.queue,
                 subject=wait.name,
-                moves=moves,
+                is_progressing=is_progressing,
                 blocker=str(blocker),
             )
     return iter(longest.values())
@@ -224,13 +232,13 @@ def _longest_waits(
 def find_failing_jobs(metrics: Metrics) -> Iterator[Concern]:
     """Yield the job names that have failed repeatedly for a while. Retries that succeed aren't reported."""
     many = [item for item in metrics.failures.items() if item[1][0] >= FAILING_MIN_ERRORS]
-    lately = (
+    recent = (
         tally.stats_by_name(metrics.recent_range(FAILING_WINDOW_MINUTES, Span.MINUTE), using=metrics.using)
         if many
         else {}
     )
     for (name, error), (count, tries) in sorted(many, key=lambda item: -item[1][0]):
-        if not lately[name].work.done and 0 < lately[name].errors[error] < count:
+        if not recent[name].work.done and 0 < recent[name].errors[error] < count:
             text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
             text %= {
                 "count": f"{count:,}",
@@ -249,7 +257,8 @@ def _example_failed_job(metrics: Metrics, name: str, error: str) -> UUID | None:
     )
     if not queues or not is_class_name(error):
         return None
-    last = metrics.first_jobs(queues[0], most=100, backwards=True)  # retries are due later than the rest
+    # Read the queue from its end, because jobs that wait for a retry are due later than the other jobs.
+    last = metrics.first_jobs(queues[0], most=100, backwards=True)
     retries = [job.id for job in last if job.name == name and job.failures][-100:]
     jobs = Job.objects.using(metrics.using).filter(failed_with(error), pk__in=retries)
     return next(iter(jobs.values_list("pk", flat=True)), None)
@@ -259,17 +268,21 @@ def _example_failed_job(metrics: Metrics, name: str, error: str) -> UUID | None:
 
 
 def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
-    """Yield the wait of each queue's oldest due job, and of an even older job that is paused."""
+    """Yield how long each queue's oldest unpaused job has been due.
+
+    If a paused job has been due for even longer, a second concern reports it, marked as ``excused``.
+    """
     for queue, age in sorted(metrics.due_ages.items(), key=lambda item: -item[1]):
         in_lane = [each.job_id for each in metrics.lane_waits if (each.queue, each.age) == (queue, age)]
-        put_off = [each.job_id for each in metrics.postponed_jobs if (each.queue, each.age) == (queue, age)]
-        known = in_lane or put_off
+        postponed = [each.job_id for each in metrics.postponed_jobs if (each.queue, each.age) == (queue, age)]
+        known = in_lane or postponed
         found = _late_job_concern(metrics, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
             example=_fixed_example(known[0]) if known else partial(_example_waiting_job, metrics, queue),
-            moves=metrics.movement.is_queue_moving(queue, age) and not _has_hand_back_cause(metrics, put_off),
+            is_progressing=metrics.movement.is_queue_moving(queue, age)
+            and not _has_hand_back_cause(metrics, postponed),
         )
-        serving = [] if found.moves else [each for each in metrics.workers if each.serves(queue)]
+        serving = [] if found.is_progressing else [each for each in metrics.workers if each.serves(queue)]
         stalled = metrics.movement.stalled if serving else set()
         if serving and (
             busy := wait_verdicts.busy_slots_reason(serving, metrics.lease_rows, metrics.at, stalled=stalled)
@@ -282,18 +295,22 @@ def find_late_jobs(metrics: Metrics) -> Iterator[Concern]:
 
 
 def _has_hand_back_cause(metrics: Metrics, handed_back: list[UUID]) -> bool:
-    """Whether a worker recorded a cause when it handed back one of these jobs.
+    """Whether a worker has returned one of these jobs to the queue because of a problem.
 
-    Workers record no cause when they hand back a prefetched job, or during a deploy.
+    A worker records a cause only then, and not when it returns a job that it had prefetched, or at a deploy.
     """
     return Job.objects.using(metrics.using).filter(pk__in=handed_back).exclude(cause="").exists()
 
 
 def _late_job_concern(metrics: Metrics, queue: str, age: float) -> Concern:
     brief = f"Queue {quote_if_unprintable(queue)}: a job has been due for {age:.0f} s."
-    why = build_reason("late", queue=queue, seconds=age)
+    reason = build_reason("late", queue=queue, seconds=age)
     return _concern_from_reason(
-        why if has_row_locks(metrics.using) else with_sqlite_caveat(why), age, "job", queue=queue, brief=brief
+        reason if has_row_locks(metrics.using) else with_sqlite_caveat(reason),
+        age,
+        "job",
+        queue=queue,
+        brief=brief,
     )
 
 
@@ -321,8 +338,9 @@ def find_sqlite_write_lock(metrics: Metrics) -> Iterator[Concern]:
     Nothing is reported while a worker is alive, because then an atomic job probably holds the lock.
     """
     if not metrics.workers and (metrics.is_main or metrics.queue_heads) and metrics.is_locked:
-        why = build_reason("database-locked", seconds=locks.MIN_LOCK_SECONDS)
-        yield Concern(f"{why.text} {why.remedy}", "")  # the status and the health check show no remedies
+        reason = build_reason("database-locked", seconds=locks.MIN_LOCK_SECONDS)
+        # Put the remedy into the text, because backwave_status and the health check show only the text.
+        yield Concern(f"{reason.text} {reason.remedy}", "")
 
 
 def find_missing_worker(metrics: Metrics) -> Iterator[Concern]:
@@ -351,32 +369,40 @@ def find_unserved_lanes(metrics: Metrics) -> Iterator[Concern]:
 
 
 def _unserved_queue_concern(metrics: Metrics, queue: str, age: float | None) -> Concern:
-    why, example = build_reason("queue-unserved", queue=queue), partial(_example_waiting_job, metrics, queue)
-    if queue in metrics.queues_filled_with_paused:  # runnable jobs may be hidden behind the paused ones
+    reason, example = (
+        build_reason("queue-unserved", queue=queue),
+        partial(_example_waiting_job, metrics, queue),
+    )
+    # Only paused jobs were read, so an unpaused job of any age may be behind them. Assume the worst.
+    if queue in metrics.queues_filled_with_paused:
         age = math.inf
-    return _concern_from_reason(why, age or 0.0, "worker", example=example, queue=queue, excused=age is None)
+    return _concern_from_reason(
+        reason, age or 0.0, "worker", example=example, queue=queue, excused=age is None
+    )
 
 
 def find_unserved_names(metrics: Metrics) -> Iterator[Concern]:
     """Yield the names of waiting jobs that no worker of their queue knows."""
     for queue, name in sorted(metrics.waiting_names):
-        why = wait_verdicts.unserved_reason(metrics.workers, queue, name)
+        reason = wait_verdicts.unserved_reason(metrics.workers, queue, name)
         excused = queue in metrics.paused.queues or name in metrics.paused.names
-        if why and why.code == "queue-unserved":  # another rule reports the queue; this only adds detail
+        # Another rule reports queues without workers, so here only add whether no worker knows the name.
+        if reason and reason.code == "queue-unserved":
             is_known = any(name in each.names for each in metrics.workers)
-            why = None if is_known else build_reason("name-unknown", name=name)
+            reason = None if is_known else build_reason("name-unknown", name=name)
             excused = True
-        if why:
+        if reason:
             example = partial(_example_waiting_job, metrics, queue, name)
             yield _concern_from_reason(
-                why, math.inf, "worker", example=example, queue=queue, subject=name, excused=excused
+                reason, math.inf, "worker", example=example, queue=queue, subject=name, excused=excused
             )
 
 
 def find_unroutable_jobs(metrics: Metrics) -> Iterator[Concern]:
-    """Yield for how long a job has been unroutable, per queue and name.
+    """Yield for how long workers have been unable to run a job, per queue and job name.
 
-    Each hand-back postpones the job, so the rule for late jobs would miss it.
+    The rule for late jobs would miss such a job, because its due time is reset each time that a worker
+    returns it to the queue.
     """
     for queue, name, age, job_id, is_unroutable in metrics.handed_back:
         if not is_unroutable:
@@ -394,7 +420,7 @@ def find_unroutable_jobs(metrics: Metrics) -> Iterator[Concern]:
 
 
 def find_expired_leases(metrics: Metrics) -> Iterator[Concern]:
-    """Report the oldest expired lease that no worker has swept."""
+    """Report the oldest lease that has expired, but whose job no worker has taken over yet."""
     for job_id, end in metrics.leases.values_list("pk", "lease_expires_at")[:1]:
         if end is not None and (seconds := seconds_between(end, metrics.at)) > 0:
             yield _concern_from_reason(
@@ -410,18 +436,18 @@ def find_silent_workers(metrics: Metrics) -> Iterator[Concern]:
     for worker in metrics.silent_workers:
         count, seconds = metrics.count_leases(worker), seconds_between(worker.seen_at, metrics.at)
         leases = metrics.leases.filter(worker=worker.name).values_list("pk", flat=True)
-        why = build_reason("silent", worker=worker.name, count=count, seconds=seconds)
+        reason = build_reason("silent", worker=worker.name, count=count, seconds=seconds)
         yield _concern_from_reason(
-            why, seconds, "lease", query={"worker": worker.name}, example=leases.first, subject=worker.name
+            reason, seconds, "lease", query={"worker": worker.name}, example=leases.first, subject=worker.name
         )
 
 
 def find_jobs_without_progress(metrics: Metrics) -> Iterator[Concern]:
     """Yield the job without a timeout that has run longest without progress, per queue and name."""
     longest: dict[tuple[str, str], Concern] = {}
-    for job, why in wait_verdicts.no_progress_reasons(metrics.leases, metrics.at):
+    for job, reason in wait_verdicts.no_progress_reasons(metrics.leases, metrics.at):
         found = _concern_from_reason(
-            why, why.values["seconds"], "lease", example=_fixed_example(job.pk), blocker=str(job.pk)
+            reason, reason.values["seconds"], "lease", example=_fixed_example(job.pk), blocker=str(job.pk)
         )
         if found.value >= longest.get(key := (job.queue, job.name), found).value:
             longest[key] = found._replace(queue=job.queue, subject=job.name)
@@ -430,24 +456,28 @@ def find_jobs_without_progress(metrics: Metrics) -> Iterator[Concern]:
 
 def find_overrunning_handlers(metrics: Metrics) -> Iterator[Concern]:
     """Yield the handlers that are still running long after their attempts have ended."""
-    for why in wait_verdicts.overrunning_handler_reasons(metrics.workers):
-        yield _concern_from_reason(why, why.values["seconds"], "worker", subject=why.values["name"])
+    for reason in wait_verdicts.overrunning_handler_reasons(metrics.workers):
+        yield _concern_from_reason(reason, reason.values["seconds"], "worker", subject=reason.values["name"])
 
 
 # Limits and pauses.
 
 
 def find_full_limit_waits(metrics: Metrics) -> Iterator[Concern]:
-    """Yield the longest waits for a place under a full limit."""
+    """Yield the longest waits of jobs whose limit already has as many running jobs as it allows."""
     for each in metrics.lane_waits:
         if each.cause is WaitCause.FULL:
             yield _lane_concern(each.full_limit_reason(), each.age, each)._replace(
-                moves=not each.stands_still
+                is_progressing=not each.stands_still
             )
 
 
 def find_stopped_limits(metrics: Metrics) -> Iterator[Concern]:
-    """Yield how long jobs have waited under a stopped limit, and how much longer a limit stays closed."""
+    """Yield the limits that let no job start.
+
+    For a limit whose concurrency is 0, the value is how long jobs have waited. For a limit that is closed
+    until some time, the value is the seconds until it opens again.
+    """
     for wait in metrics.lane_waits:
         if wait.cause is WaitCause.STOPPED:
             yield _lane_concern(build_reason("limit-stopped", limit=wait.gate), wait.age, wait)
@@ -468,9 +498,9 @@ def find_undeclared_limits(metrics: Metrics) -> Iterator[Concern]:
             yield _lane_concern(build_reason("limit-unknown", limit=wait.limit), wait.age, wait)
 
 
-def _lane_concern(why: Reason, value: float, wait: LaneWait) -> Concern:
+def _lane_concern(reason: Reason, value: float, wait: LaneWait) -> Concern:
     return _concern_from_reason(
-        why,
+        reason,
         value,
         "limit",
         example=_fixed_example(wait.job_id),
@@ -481,7 +511,10 @@ def _lane_concern(why: Reason, value: float, wait: LaneWait) -> Concern:
 
 
 def find_pauses(metrics: Metrics) -> Iterator[Concern]:
-    """Yield the age of each pause, and the queues in which the bounded read found only paused jobs."""
+    """Yield the age of each pause.
+
+    Also yield each queue with so many paused jobs at its front that no unpaused job could be found.
+    """
     for pause in all_pause_reasons(using=metrics.using, now=metrics.at) if any(metrics.paused) else ():
         queue, name = pause.values.get("queue"), pause.values.get("name")
         example = partial(_example_waiting_job, metrics, queue, name)
@@ -490,15 +523,18 @@ def find_pauses(metrics: Metrics) -> Iterator[Concern]:
         )
     for queue in metrics.queues_filled_with_paused:
         first = (job.id for job in metrics.first_jobs(queue, most=1))
-        why = build_reason("buried", queue=queue, count=f"{MAX_COUNT:,}")
-        yield _concern_from_reason(why, math.inf, "pause", example=partial(min, first, default=None))
+        reason = build_reason("buried", queue=queue, count=f"{MAX_COUNT:,}")
+        yield _concern_from_reason(reason, math.inf, "pause", example=partial(min, first, default=None))
 
 
 # RabbitMQ and the outbox.
 
 
 def find_unsent_messages(metrics: Metrics) -> Iterator[Concern]:
-    """Report the oldest unsent message. A failed send postpones it, so its queue never looks late."""
+    """Report the oldest message that hasn't been sent to RabbitMQ.
+
+    The rule for late jobs would miss it, because each failed send postpones the message's job.
+    """
     if oldest := metrics.unsent:
         brief = f"A message has been unsent for {oldest.age:.0f} s."
         yield _postponed_job_concern(metrics, "unsent", MESSAGES, oldest.age, oldest.job_id)._replace(
@@ -507,24 +543,27 @@ def find_unsent_messages(metrics: Metrics) -> Iterator[Concern]:
 
 
 def find_undelivered_jobs(metrics: Metrics) -> Iterator[Concern]:
-    """Report the oldest job in the outbox. It is postponed while the jobs' database is unreachable."""
+    """Report the oldest job that the outbox hasn't delivered to the jobs' database.
+
+    The rule for late jobs would miss it, because each failed delivery postpones it.
+    """
     if oldest := metrics.undelivered:
         yield _postponed_job_concern(metrics, "undelivered", OUTBOX, oldest.age, oldest.job_id)
 
 
 def _postponed_job_concern(
-    metrics: Metrics, wording: str, queue: str, age: float, job_id: UUID | None
+    metrics: Metrics, code: str, queue: str, age: float, job_id: UUID | None
 ) -> Concern:
     query = {"state": "ready", "queue": queue}
     found = _concern_from_reason(
-        build_reason(wording, seconds=age),
+        build_reason(code, seconds=age),
         age,
         "job",
         query=query,
         example=_fixed_example(job_id),
         queue=queue,
     )
-    return found._replace(moves=metrics.movement.is_queue_moving(queue, age, only_successes=True))
+    return found._replace(is_progressing=metrics.movement.is_queue_moving(queue, age, only_successes=True))
 
 
 def count_consumers_by_queue(metrics: Metrics) -> dict[str, int]:
@@ -562,7 +601,7 @@ def find_stuck_consumers(metrics: Metrics) -> Iterator[Concern]:
 
 
 def monitored_schedules(metrics: Metrics) -> list[Status]:
-    """Return the schedules that the rules examine. Only the jobs' database has any."""
+    """Return the schedules that the monitoring rules examine. Other databases than the jobs' have none."""
     return metrics.schedules(lambda: declared_rules(metrics.using)) if metrics.is_main else []
 
 
@@ -591,7 +630,7 @@ def find_blocked_schedules(metrics: Metrics) -> Iterator[Concern]:
                 queue=job.queue,
                 blocker=str(job.pk),
                 # If the job is only waiting, the rules for its queue decide whether it is stuck.
-                moves=job.state != RUNNING or metrics.movement.is_job_moving(job.pk, job.queue),
+                is_progressing=job.state != RUNNING or metrics.movement.is_job_moving(job.pk, job.queue),
             )
 
 
@@ -610,8 +649,8 @@ def find_paused_schedules(metrics: Metrics) -> Iterator[Concern]:
     """Yield how long each paused schedule has been paused."""
     for each in monitored_schedules(metrics):
         if each.condition is Condition.PAUSED:
-            why = each.paused_reason()
-            yield _schedule_concern(each, why, why.values["seconds"])
+            reason = each.paused_reason()
+            yield _schedule_concern(each, reason, reason.values["seconds"])
 
 
 def find_disputed_schedules(metrics: Metrics) -> Iterator[Concern]:
@@ -623,5 +662,7 @@ def find_disputed_schedules(metrics: Metrics) -> Iterator[Concern]:
     )
 
 
-def _schedule_concern(status: Status, why: Reason, value: float) -> Concern:
-    return _concern_from_reason(why, value, "schedule", query={"q": status.row.name}, subject=status.row.id)
+def _schedule_concern(status: Status, reason: Reason, value: float) -> Concern:
+    return _concern_from_reason(
+        reason, value, "schedule", query={"q": status.row.name}, subject=status.row.id
+    )

@@ -21,7 +21,7 @@ CACHE_SECONDS = 5.0
 DEAD_COUNT_CACHE_SECONDS = 60.0
 SLOW_DEAD_COUNT = 1_000
 
-#: The rules that a health check can use. The rule for dead letters has a cache of its own.
+#: The rules whose concerns the health check caches together. Dead letters are counted and cached separately.
 _HEALTH_RULES = [
     name
     for name, rule in rules.RULES.items()
@@ -90,8 +90,10 @@ def find_problems(thresholds: rules.Thresholds) -> list[str]:
     """Return a sentence per problem. Having no live worker is always a problem, whatever the thresholds."""
     main, *others = aliases_with_jobs()
     thresholds = {**thresholds, "no_worker": rules.ALWAYS_EXCEEDED}
-    elsewhere = (f"{using}: {text}" for using in others for text in _database_problems(using, thresholds))
-    return list(dict.fromkeys([*_database_problems(main, thresholds), *elsewhere]))
+    other_problems = (
+        f"{using}: {text}" for using in others for text in _database_problems(using, thresholds)
+    )
+    return list(dict.fromkeys([*_database_problems(main, thresholds), *other_problems]))
 
 
 def _database_problems(using: str, thresholds: rules.Thresholds) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Turns concerns into the overview's lines and badges. Lists each cause once, and dead letters by error."""
+"""Turns the rules' concerns into the lines and badges of the admin's overview, listing each cause once."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -63,17 +63,18 @@ _RULES_NEEDING_A_WORKER = {
     if rule.word in ("late", "behind", "blocked", "unserved", "silent")
 } - {"no-worker", "no-consumer", "consumer-stuck"}
 
-#: Takes a rule's name, and wraps that rule's check. It may suppress an error, so that other rules continue.
+#: Returns the context manager in which the named rule runs. That context manager may suppress the rule's
+#: error, so that the other rules still run.
 type RuleGuard = Callable[[str], AbstractContextManager[object]]
 
 
-def badge_colour(word: str) -> str:
+def badge_colour(badge: str) -> str:
     """Return the colour of a badge."""
-    return "warn" if word in ("silent", "disputed", "paused") else "bad"
+    return "warn" if badge in ("silent", "disputed", "paused") else "bad"
 
 
 def overview_concerns(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
-    """Yield every concern that needs attention. After a timeout, yield those found until then."""
+    """Yield every concern that needs attention. If a query raises, first yield the concerns found so far."""
     groups, found = list[Concern](), list[Concern]()
     with guard("given-up"):
         groups.extend(_dead_letter_concerns(metrics))
@@ -86,7 +87,7 @@ def overview_concerns(metrics: Metrics, guard: RuleGuard = nullcontext) -> Itera
 
 
 def concerns_except_dead_letters(metrics: Metrics, guard: RuleGuard = nullcontext) -> Iterator[Concern]:
-    """Yield the concerns that need attention, except dead letters. Consequences of others are included."""
+    """Yield the concerns that need attention, except dead letters, without reducing them to root causes."""
     for name in rules.MONITORED_RULES:
         if name != "given-up":
             with guard(name):
@@ -111,9 +112,9 @@ def root_causes_only(concerns: Iterable[Concern]) -> list[Concern]:
 
 
 def _merge_same_slot_waits(concerns: list[Concern]) -> Iterator[Concern]:
-    """Merge the concerns of queues that wait for the same slots.
+    """Merge the concerns of late queues whose workers' slots are all taken by the same jobs.
 
-    A queue with its own thresholds stays separate, because its concern may page somebody.
+    A queue that has its own ``THRESHOLDS`` keeps a separate concern, because somebody may be alerted by it.
     """
     shared = defaultdict[object, list[Concern]](list)
     for each in concerns:
@@ -135,12 +136,18 @@ def _topics(concern: Concern) -> Iterator[object]:
 
 
 def _explained_topics(concern: Concern) -> Iterable[object]:
-    """Return the topics that a concern explains. A wait behind one job says nothing about its queue."""
+    """Return the queues, schedules or blocking jobs for which this concern can be the root cause.
+
+    A wait behind one job of a key or sequence explains only concerns about that job, and not about its queue.
+    """
     return [concern.blocker] if concern.rule in _BEHIND_A_JOB_RULES else _topics(concern)
 
 
 def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
-    """Return each queue's badges, the most severe first. Pauses and missing workers show immediately."""
+    """Return each queue's badges, the most severe first.
+
+    The badges for a pause and for a missing worker appear immediately, without waiting for a threshold.
+    """
     words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in metrics.paused.queues})
     unserved = (each for each in rules.find_concerns(metrics, _UNSERVED_RULES) if not each.excused)
     for each in root_causes_only(
@@ -162,7 +169,7 @@ def dead_letter_filters(name: str, error: str | None) -> dict[str, str]:
 
 
 def _dead_letter_concerns(metrics: Metrics) -> Iterator[Concern]:
-    """Yield one concern per job name and error. These replace the rule's one concern per queue."""
+    """Yield one concern per job name and error. The overview shows these instead of one total per queue."""
     groups = sorted(metrics.dead_by_error.items(), key=lambda item: -len(item[1]))
     for rank, ((name, error), ids) in enumerate(groups):
         text = ngettext(
@@ -190,5 +197,5 @@ def _dead_letter_concerns(metrics: Metrics) -> Iterator[Concern]:
 
 
 def error_label(error: str | None) -> str:
-    """Return the display text for a group's error."""
+    """Return the label for a group of dead letters: its error, "quarantined" or "unknown error"."""
     return _("quarantined") if error is None else error or _("unknown error")

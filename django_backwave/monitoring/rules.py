@@ -1,7 +1,7 @@
 """The one list of rules by which work counts as stuck. A feature that adds a way to wait adds its rule here.
 
 A rule yields everything it finds, however small, and names the threshold that applies. ``needs_attention``
-compares with the setting ``THRESHOLDS``, and ``exceeding_thresholds`` with the values that a caller passes.
+compares with the setting ``THRESHOLDS``, and ``concerns_above_threshold`` with values that a caller passes.
 """
 
 import math
@@ -14,7 +14,8 @@ from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads import wait_verdicts
 from django_backwave.monitoring.reads.metrics import Metrics
 
-#: The highest value that passes, keyed by a threshold's or a rule's name. A rule without one is skipped.
+#: Maps the name of a threshold, or of a single rule, to the highest acceptable value. A rule that has no
+#: entry under either name reports nothing.
 type Thresholds = Mapping[str, float]
 
 #: A threshold that every concern exceeds.
@@ -30,7 +31,7 @@ class Rule(NamedTuple):
     find: Callable[[Metrics], Iterable[Concern]]
 
 
-#: Keyed by the rule's label in the metric ``backwave_needs_attention``.
+#: All monitoring rules, by name. The name is also the label ``rule`` of ``backwave_needs_attention``.
 RULES = {
     "database-locked": Rule("locked", "no_worker", None, findings.find_sqlite_write_lock),
     "given-up": Rule("given-up", "max_dead", "dead-letters", findings.find_dead_letters),
@@ -80,7 +81,7 @@ def thresholds_from_options(options: Mapping[str, object]) -> dict[str, float]:
 
 
 def threshold_of(rule: str, thresholds: Thresholds) -> float:
-    """Return the highest value that passes a rule."""
+    """Return the highest acceptable value for a rule's concerns, or infinity if no threshold applies."""
     return thresholds.get(rule, thresholds.get(RULES[rule].threshold, math.inf))
 
 
@@ -98,7 +99,10 @@ def find_concerns(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
 def exceeding_thresholds(
     concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True
 ) -> Iterator[Concern]:
-    """Yield the concerns above their threshold. With ``excuse=False``, paused and later jobs count too."""
+    """Yield the concerns whose value is above their threshold.
+
+    Concerns about jobs that are paused or due later are skipped, unless ``excuse`` is False.
+    """
     for each in concerns:
         if each.value > threshold_of(each.rule, thresholds) and not (excuse and each.excused):
             yield each
@@ -112,10 +116,12 @@ def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
     if given and (concern.rule in given or name in given):
         return value > threshold_of(concern.rule, given)
     if name in ("max_due_age", "require_served") and concern.rule != "schedule-failing":
-        return value == math.inf or wait_verdicts.is_wait_too_long(concern.queue, value, moves=concern.moves)
+        return value == math.inf or wait_verdicts.is_wait_too_long(
+            concern.queue, value, is_progressing=concern.is_progressing
+        )
     return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
 
 
 def find_needing_attention(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
-    """Yield the concerns of these rules that need attention, including consequences of other concerns."""
+    """Yield the concerns of these rules that need attention, without reducing them to their root causes."""
     return filter(needs_attention, find_concerns(metrics, rules))

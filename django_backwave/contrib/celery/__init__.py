@@ -4,8 +4,8 @@
   ``beat.py`` declares schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
 - Sending: ``transport.py`` receives a message (``messages.py``), ``sending.py`` turns it into a job, and
   ``connection.py`` chooses the connection for the write. ``other_brokers.py`` warns of misrouted tasks.
-- Running: ``task_execution.py`` reads the earlier attempts (``history.py``), records the start (``start_marks.py``),
-  and calls Celery's tracer. ``deferred_sends.py`` holds back the tasks that a running task sends.
+- Running: ``task_execution.py`` reads the earlier attempts (``history.py``), records the start
+  (``start_marks.py``), and runs the task. ``deferred_sends.py`` defers its retries and chained tasks.
   ``soft_limit.py`` enforces the soft time limit, and ``stdout_redirect.py`` copies prints to ``--logfile``.
 - Results: ``untraced_outcomes.py`` stores outcomes that the tracer didn't see, and ``silent_workers.py``
   reports a dead worker's revoked tasks.

@@ -13,13 +13,17 @@ _WITHOUT_BRACKETS = str.maketrans("", "", "()[],")
 
 
 def are_default_reprs(body: Any, args: str, kwargs: str) -> bool:
-    """Whether these reprs are Celery's defaults for a message's JSON body. Celery doesn't record that."""
+    """Whether ``args`` and ``kwargs`` are the reprs that Celery makes by default for this JSON message body.
+
+    Celery doesn't record whether the sender gave custom reprs, so this computes the defaults and compares.
+    """
     try:
         *values, links = json.loads(body)
-        spelled = [saferepr(each, MAX_REPR_LENGTH) for each in values]
+        default_reprs = [saferepr(each, MAX_REPR_LENGTH) for each in values]
     except (LookupError, RecursionError, TypeError, ValueError):
         return False
-    same = [each.translate(_WITHOUT_BRACKETS) for each in spelled] == [
+    same = [each.translate(_WITHOUT_BRACKETS) for each in default_reprs] == [
         each.translate(_WITHOUT_BRACKETS) for each in (args, kwargs)
     ]
-    return same and "argsrepr" not in str(links)  # the body also has the arguments of a chain's next tasks
+    # The next tasks of a chain are in the body too, and one of them may have a custom repr.
+    return same and "argsrepr" not in str(links)

@@ -30,28 +30,35 @@ def send(context: JobContext, name: str) -> None:
     """Send the task of a beat entry. This job is atomic, so each occurrence sends exactly one task."""
     scheduler = _make_scheduler()
     entry = scheduler.schedule[name]
-    # With this option the schedule can find its task, and show the task's outcome.
-    # The option "headers" would collide with the headers of the task's route or class.
+    # Record this job's id on the task, so that the schedule can find the task and show its outcome.
+    # Use a custom option, because the option "headers" would collide with the headers that the task's
+    # route or class sets.
     entry.options = {**entry.options, SENDER_OPTION: str(context.job_id)}
     scheduler.apply_async(entry, advance=False)
 
 
-def _to_cron_or_interval(given: Any) -> str | timedelta:
-    if type(given) is schedules.schedule:
-        every: timedelta = given.run_every
+def _to_cron_or_interval(beat_schedule: Any) -> str | timedelta:
+    if type(beat_schedule) is schedules.schedule:
+        every: timedelta = beat_schedule.run_every
         return every
-    if type(given) is not schedules.crontab or given.nowfun:
-        raise InvalidSchedule(f"It is {given!r}, and workers know only intervals and plain crontabs.")
-    fields = given.minute, given.hour, given.day_of_month, given.month_of_year, given.day_of_week
-    texts = [
-        "*" if len(values) == whole else ",".join(map(str, sorted(values)))
-        for values, whole in zip(fields, (60, 24, 31, 12, 7), strict=True)
+    if type(beat_schedule) is not schedules.crontab or beat_schedule.nowfun:
+        raise InvalidSchedule(f"It is {beat_schedule!r}, and workers know only intervals and plain crontabs.")
+    fields = (
+        beat_schedule.minute,
+        beat_schedule.hour,
+        beat_schedule.day_of_month,
+        beat_schedule.month_of_year,
+        beat_schedule.day_of_week,
+    )
+    cron_fields = [
+        "*" if len(values) == value_count else ",".join(map(str, sorted(values)))
+        for values, value_count in zip(fields, (60, 24, 31, 12, 7), strict=True)
     ]
-    if "*" not in (texts[2], texts[4]):
+    if "*" not in (cron_fields[2], cron_fields[4]):
         raise InvalidSchedule(
             "It needs both a day of the month and a weekday, and for cron either one is enough."
         )
-    return " ".join(texts)
+    return " ".join(cron_fields)
 
 
 def _declare_schedules() -> None:

@@ -1,4 +1,8 @@
-"""The command ``celery backwave``. When Celery loads this plugin, it learns of the broker without Django."""
+"""The plugin command ``celery backwave``.
+
+Loading the plugin imports this package, which registers the transport ``backwave://``. So Celery's command
+line knows the transport even before Django is set up.
+"""
 
 import click
 

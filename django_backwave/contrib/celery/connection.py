@@ -37,12 +37,13 @@ type InsertFunction = Callable[[], JobResult | None]
 
 
 class _SenderThread(threading.Thread):
-    """A thread with its own database connections, for callers that can't use their own."""
+    """Runs queries for other threads that can't use their own database connection, as in an event loop."""
 
     def __init__(self) -> None:
         super().__init__(name="backwave-sender", daemon=True)
         self.calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
-        # Keep references. Otherwise a fork would garbage-collect the connections, and so close its parent's.
+        # Holds references to this thread's connections. Without them, a forked child would garbage-collect
+        # the connections, which would also close them for the parent process.
         self._opened: list[Any] = []
 
     def run(self) -> None:
@@ -63,7 +64,7 @@ class _SenderThread(threading.Thread):
                     each.close()
 
 
-#: Keyed by process id, because a fork doesn't inherit threads.
+#: The sender thread of each process. It is keyed by process id, because a fork doesn't inherit threads.
 _senders: dict[int, _SenderThread] = {}
 
 
@@ -91,12 +92,17 @@ def write_job(insert: InsertFunction, *, using: str, detached: bool = False) -> 
     if asyncio._get_running_loop() is not None:
         return call_in_sender_thread(insert_now)
     connection = connections[using]
-    pending = needs_commit(connection)
-    # Don't open a connection in this thread: a server that forks later would share it with all its children.
-    unfit = (detached or _is_transaction_broken(connection)) if pending else connection.connection is None
-    if unfit and connection.vendor != "sqlite":  # on SQLite, a second connection would wait for the caller
+    in_transaction = needs_commit(connection)
+    # If this thread has no connection yet, use the sender thread instead of opening one. A web server that
+    # forks later would share this thread's connection with all its children.
+    needs_sender = (
+        (detached or _is_transaction_broken(connection)) if in_transaction else connection.connection is None
+    )
+    if (
+        needs_sender and connection.vendor != "sqlite"
+    ):  # on SQLite, a second connection would wait for the caller
         return call_in_sender_thread(insert_now)
-    return _insert_in_this_thread(insert, using) if pending else insert_now()
+    return _insert_in_this_thread(insert, using) if in_transaction else insert_now()
 
 
 def _is_transaction_broken(connection: Any) -> bool:
@@ -109,21 +115,27 @@ def _is_transaction_broken(connection: Any) -> bool:
 def _insert_in_this_thread(insert: InsertFunction, using: str) -> JobResult | None:
     try:
         return insert()
-    except ForeignTransaction:  # Celery never promised to join a transaction on another database
+    except ForeignTransaction:
+        # The caller's transaction is on another database. Write in a separate transaction instead of
+        # raising, because Celery code doesn't expect ``delay()`` to fail for that reason.
         with receipts.atomic(using):
             return insert()
 
 
 def _insert_with_retries(insert: InsertFunction, using: str) -> JobResult | None:
-    """Insert, and retry after an outage, as Celery does with a broker. kombu retries no Django error."""
+    """Insert a job, and retry after a database outage, as Celery retries after a broker outage.
+
+    The retry has to happen here, because kombu's own retries don't recognise Django's database errors.
+    """
     pauses = iter(RETRY_DELAYS)
     while True:
         try:
             return _insert_in_this_thread(insert, using)
         except (EnqueueOutcomeUnknown, Error) as error:
             if isinstance(error, EnqueueOutcomeUnknown):
-                # Repeat the same enqueue, which gives one job whether or not the first write committed.
-                # An atomic block that this module opened contains nothing else.
+                # The first write may have committed. Repeating the same prepared enqueue gives exactly one
+                # job either way. ``of_block=False`` allows that, and is safe because an atomic block opened
+                # by this module contains no other writes.
                 insert = replace(error.prepared[0], of_block=False).enqueue
             elif not is_outage(error):
                 raise

@@ -145,12 +145,14 @@ def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     by_job = _task_ids_by_job_id(others)
     known |= set(by_job.values())
     jobs, seen = _jobs_of_tasks(known), set[UUID]()
-    # Repeat until no new job appears: a retry may continue in another job while the cancel waits for a lock.
+    # Repeat until no new job appears, because a task may enqueue its retry as a new job while the cancel
+    # is waiting for a row lock.
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
         seen |= ids
     silent_workers.store_revoked(seen, using=jobs_database())
-    # A task that has replaced itself with a chain has passed its id to the last step, which has no job yet.
+    # A task that has replaced itself with a chain has passed its id to the chain's last task, which has no
+    # job to cancel yet. Record the revoke of such an id in the result backend instead.
     passed_on = (states.RETRY, states.IGNORED)
     reached = {tag for tag, output in jobs.values_list("tags__value", "output") if output not in passed_on}
     for task_id in known - reached:
@@ -164,23 +166,26 @@ def _jobs_of_tasks(task_ids: Any) -> QuerySet[Job]:
     )
 
 
-def _task_ids_by_job_id(given: list[Any]) -> dict[Any, str]:
+def _task_ids_by_job_id(typed_ids: list[Any]) -> dict[Any, str]:
     """Map each value that is a job's id to the job's task id. The admin's short ids are accepted too."""
-    jobs, whole, found = _celery_jobs().filter(tags__key=celery.TAG), {}, {}
-    for each in given:
+    jobs, full_ids, found = _celery_jobs().filter(tags__key=celery.TAG), {}, {}
+    for each in typed_ids:
         if re.fullmatch(f"…?[0-9a-fA-F]{{{SHORT_ID_LENGTH}}}", text := str(each)):
             ending = jobs.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID_LENGTH:].lower())
             if task := ending.values_list("tags__value", flat=True).first():
                 found[each] = task
         with suppress(ValueError):
-            whole[UUID(text)] = each
+            full_ids[UUID(text)] = each
     return found | {
-        whole[id]: task for id, task in jobs.filter(pk__in=whole).values_list("pk", "tags__value")
+        full_ids[id]: task for id, task in jobs.filter(pk__in=full_ids).values_list("pk", "tags__value")
     }
 
 
 def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
-    """Record the revoke in the result backend. As in Celery, a task that runs elsewhere keeps its state."""
+    """Store REVOKED in the result backend for a task that has no job to cancel.
+
+    A task that has already started, for example on another broker's worker, keeps its state, as in Celery.
+    """
     backend = project.app().backend
     if (state := project.result_state(backend, task_id)) is None:
         line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
@@ -199,70 +204,83 @@ class _ReplyContext(NamedTuple):
 
 
 def _jobs_with_request_info(
-    jobs: QuerySet[Job], asked: _ReplyContext
+    jobs: QuerySet[Job], context: _ReplyContext
 ) -> Iterator[tuple[Job, dict[str, Any]]]:
-    safe = bool(asked.arguments.get("safe"))
+    safe = bool(context.arguments.get("safe"))
     for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
-        yield job, Message.from_job(job).request().info(safe=safe) | {"hostname": asked.worker.name}
+        yield job, Message.from_job(job).request().info(safe=safe) | {"hostname": context.worker.name}
 
 
-def _claimed_tasks(asked: _ReplyContext) -> list[tuple[str, dict[str, Any]]]:
+def _claimed_tasks(context: _ReplyContext) -> list[tuple[str, dict[str, Any]]]:
     """Return the tasks that a worker holds, each with Celery's state: "active" or "reserved"."""
-    jobs = asked.jobs.filter(state=JobState.RUNNING.value, worker=asked.worker.name)
+    jobs = context.jobs.filter(state=JobState.RUNNING.value, worker=context.worker.name)
     ids = list(jobs.values_list("pk", flat=True))
     started, first_at = (
         store.last_started_attempts(ids, using=jobs.db),
         store.first_started_at(ids, using=jobs.db),
     )
 
-    def active(job: Job) -> dict[str, Any]:
-        # The row's ``started_at`` is only written with the next heartbeat.
+    def active_task_info(job: Job) -> dict[str, Any]:
+        # ``started_at`` stays empty until the worker's next heartbeat, so estimate the start until then.
         since = job.started_at or max(filter(None, (first_at[job.pk], job.due_at)))
-        is_late = project.app().tasks[job.name].acks_late
-        return {"time_start": since.timestamp(), "acknowledged": not is_late, "worker_pid": asked.worker.pid}
+        acks_late = project.app().tasks[job.name].acks_late
+        return {
+            "time_start": since.timestamp(),
+            "acknowledged": not acks_late,
+            "worker_pid": context.worker.pid,
+        }
 
     return [
-        ("active", info | active(job)) if started.get(job.pk) == job.attempt else ("reserved", info)
-        for job, info in _jobs_with_request_info(jobs, asked)
+        ("active", info | active_task_info(job)) if started.get(job.pk) == job.attempt else ("reserved", info)
+        for job, info in _jobs_with_request_info(jobs, context)
     ]
 
 
-def _reply_scheduled(asked: _ReplyContext) -> list[dict[str, Any]]:
-    """Return the tasks that are due later. No worker holds them, so their queue's first worker lists them."""
-    worker, workers, jobs, *_ = asked
+def _reply_scheduled(context: _ReplyContext) -> list[dict[str, Any]]:
+    """Return the reply to ``inspect scheduled``: the tasks that are due later.
+
+    No worker has claimed such tasks. To list each task once, only the first worker of its queue reports it.
+    """
+    worker, workers, jobs, *_ = context
     jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement_time(jobs.db))
     queues = jobs.order_by().values_list("queue", flat=True).distinct()
-    own = [
+    own_queues = [
         queue for queue in queues if next((each for each in workers if each.serves(queue)), None) is worker
     ]
     return [
         {"eta": job.due_at.isoformat(), "priority": job.priority, "request": info}
-        for job, info in _jobs_with_request_info(jobs.filter(queue__in=own), asked)
+        for job, info in _jobs_with_request_info(jobs.filter(queue__in=own_queues), context)
     ]
 
 
-def _reply_query_task(asked: _ReplyContext) -> dict[str, Any]:
-    found = [*_claimed_tasks(asked), *(("scheduled", each["request"]) for each in _reply_scheduled(asked))]
+def _reply_query_task(context: _ReplyContext) -> dict[str, Any]:
+    found = [
+        *_claimed_tasks(context),
+        *(("scheduled", each["request"]) for each in _reply_scheduled(context)),
+    ]
     return {info["id"]: [state, info] for state, info in found}
 
 
-def _reply_active_queues(asked: _ReplyContext) -> list[dict[str, Any]]:
-    worker, known = asked.worker, project.app().amqp.queues
+def _reply_active_queues(context: _ReplyContext) -> list[dict[str, Any]]:
+    worker, known = context.worker, project.app().amqp.queues
     names = filter(worker.serves, worker.queues or known)
     return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in names]
 
 
-def _reply_registered(asked: _ReplyContext) -> list[str]:
+def _reply_registered(context: _ReplyContext) -> list[str]:
     """Return a worker's task names, with options such as ``[rate_limit=1/m]`` for tasks in this process."""
-    lines = registered(SimpleNamespace(app=project.app()), **asked.arguments)
+    lines = registered(SimpleNamespace(app=project.app()), **context.arguments)
     known = {line.partition(" [")[0]: line for line in lines}
-    names = {name for name in asked.worker.names if not name.startswith("celery.")}
+    names = {name for name in context.worker.names if not name.startswith("celery.")}
     return [known.get(name, name) for name in sorted(names | {n for n in known if n.startswith("celery.")})]
 
 
-def _reply_stats(asked: _ReplyContext) -> dict[str, Any]:
-    """Return a worker's stats. Unknown values are empty, not missing, as dashboards index them unchecked."""
-    worker = asked.worker
+def _reply_stats(context: _ReplyContext) -> dict[str, Any]:
+    """Return the reply to ``inspect stats``.
+
+    Values that are unknown here get empty placeholders, because dashboards expect all of Celery's keys.
+    """
+    worker = context.worker
     writes = {"total": 0, "inqueues": {"total": 0, "active": 0}}
     unknown = {
         **dict.fromkeys(("implementation", "max-tasks-per-child"), "N/A"),
@@ -284,12 +302,12 @@ def _reply_stats(asked: _ReplyContext) -> dict[str, Any]:
 
 
 _REPLY_BUILDERS: dict[str, Callable[[_ReplyContext], Any]] = {
-    "active": lambda asked: [info for state, info in _claimed_tasks(asked) if state == "active"],
+    "active": lambda context: [info for state, info in _claimed_tasks(context) if state == "active"],
     "active_queues": _reply_active_queues,
     "ping": lambda _: {"ok": "pong"},
     "query_task": _reply_query_task,
     "registered": _reply_registered,
-    "reserved": lambda asked: [info for state, info in _claimed_tasks(asked) if state == "reserved"],
+    "reserved": lambda context: [info for state, info in _claimed_tasks(context) if state == "reserved"],
     "revoke": lambda _: {"ok": "revoked"},
     "scheduled": _reply_scheduled,
     "stats": _reply_stats,
@@ -299,7 +317,7 @@ _REPLY_BUILDERS: dict[str, Callable[[_ReplyContext], Any]] = {
 def execute_remote_command(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Execute a remote command, and return the workers' replies if the command asks for any."""
     method, arguments = command["method"], command["arguments"]
-    if method == "hello":  # a "celery worker" that drains the old broker looks for its neighbours
+    if method == "hello":  # a "celery worker" on the old broker sends this at startup to find other workers
         return []
     if method not in _REPLY_BUILDERS or command.get("pattern"):
         raise NotSupported(
@@ -323,7 +341,7 @@ def _replies_in_shard(command: dict[str, Any]) -> list[dict[str, Any]]:
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
     if destination := command.get("destination"):
-        # A health check asks for celery@$HOSTNAME: a worker of that host answers under that name.
+        # Health checks address a worker as celery@$HOSTNAME, so also match workers by the host part.
         hosts = {each.host: each for each in workers}
         found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
         named = {name: worker for name, worker in found.items() if worker is not None}

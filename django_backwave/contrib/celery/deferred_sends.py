@@ -1,7 +1,7 @@
-"""Holds back the retries, replacements and next steps that a running task sends.
+"""Defers the tasks that continue a running task: its retries, replacements, and next tasks in a chain.
 
-They are written in the same transaction as the task's outcome, and so exactly once.
-The one exception is ``_write_retry_early`` in ``task_execution.py``.
+Their jobs are written in the same transaction as the running task's outcome, so each is written exactly once.
+Only a ``retry(throw=False)`` may be written earlier; see ``_write_retry_early`` in ``task_execution.py``.
 """
 
 from typing import Any
@@ -20,31 +20,31 @@ from django_backwave.store.settle.atomic import lock_job
 
 
 class HeldFollowUps:
-    """The held-back retries, replacements and next steps of one task request."""
+    """Collects the retries, replacements and chained tasks that a running task sends, until the task ends."""
 
     def __init__(self, context: JobContext, request: Any) -> None:
         self._context = context
         self._request = request
         self.jobs: list[OutgoingTask] = []
-        self.body_has_returned = False  # what Celery sends after the task's function is a next step
+        self.body_has_returned = False  # once True, tasks that are sent come from the task's chain or links
 
     @property
     def has_next_steps(self) -> bool:
-        """Whether the task has a chain or a link. A chord's body doesn't count.
+        """Whether Celery sends further tasks, of a chain or a link, after this task has succeeded.
 
-        Celery counts a chord's parts only once, so a body that was held back and lost would never be sent
-        again.
+        A chord's callback doesn't count, and so is not deferred. Celery counts each finished member of a
+        chord only once, so it would never resend a callback that was deferred and then lost.
         """
         given = self._request.request_dict
         return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
 
     @property
     def continues_the_task(self) -> bool:
-        """Whether one of the jobs retries or replaces the task."""
+        """Whether one of the deferred jobs retries or replaces the running task."""
         return any(sending.is_retry_or_replacement(each.message, self._request) for each in self.jobs)
 
     def intercept(self, outgoing: OutgoingTask) -> bool:
-        """Hold back or drop a job that is being sent, and return True. Return False to have it sent now."""
+        """Return True if the outgoing job was deferred or dropped, and False if the caller must write it."""
         request = self._request
         is_next = request.task.name == CHORD_UNLOCK_TASK or (self.body_has_returned and self.has_next_steps)
         if is_next or sending.is_retry_or_replacement(outgoing.message, request):
@@ -54,30 +54,37 @@ class HeldFollowUps:
         return bool(is_chords_body and self._announce_if_revoked(outgoing.message))
 
     def write(self) -> None:
-        """Write the jobs in the open transaction."""
+        """Write the deferred jobs in the caller's open transaction."""
         for outgoing in self.jobs:
             self._inherit_key(outgoing).write(joins=True)
 
     def _inherit_key(self, outgoing: OutgoingTask) -> OutgoingTask:
-        """Pass the task's key on to a retry, or to a replacement that would be its duplicate."""
-        own, (message, job, definition) = self._context._claimed, outgoing
-        window = definition.call and definition.call.unique_for
-        goes_on = job.name == own.name and sending.is_retry_or_replacement(message, self._request)
-        is_same = message.headers.get("retries") or (job.queue, job.key) == (own.queue, own.logical_key)
-        if not (own.logical_key and goes_on and is_same) or window is Window.PENDING:
+        """Return the outgoing job with the running job's unique key, if it continues the same work.
+
+        That applies to a retry, and to a replacement with the same job name, queue and key.
+        """
+        current, (message, job, definition) = self._context._claimed, outgoing
+        unique_for = definition.call and definition.call.unique_for
+        continues = job.name == current.name and sending.is_retry_or_replacement(message, self._request)
+        is_same = message.headers.get("retries") or (job.queue, job.key) == (
+            current.queue,
+            current.logical_key,
+        )
+        if not (current.logical_key and continues and is_same) or unique_for is Window.PENDING:
             return outgoing
         intent, using = None, self._context.database
-        # Don't pass on a window in seconds, because it would restart. Don't wait for the key's lock either:
-        # a duplicate's transaction may hold it for long, and the retry could be lost.
-        if isinstance(window, Window) and key_locks.try_lock_if_newest(
-            own.job_id, job.queue, own.logical_key, using=using
+        # If ``unique_for`` is a duration, the new job gets no key, because the duration would start again.
+        # Nor does it get the key if the key's lock is taken: another enqueue's transaction may hold the
+        # lock for a long time, and the retry could be lost while it waits.
+        if isinstance(unique_for, Window) and key_locks.try_lock_if_newest(
+            current.job_id, job.queue, current.logical_key, using=using
         ):
-            # The running job has started, so its PENDING window is over and doesn't block the new job.
-            intent = Intent(own.logical_key, OnConflict.RETURN, Window.PENDING, frozenset({job.name}))
+            # Window.PENDING only conflicts with jobs that haven't started, so the running job can't block it.
+            intent = Intent(current.logical_key, OnConflict.RETURN, Window.PENDING, frozenset({job.name}))
         return outgoing._replace(job=job._replace(intent=intent))
 
     def drop_revoked_steps(self) -> None:
-        """Drop the next steps that were revoked before they had a job."""
+        """Drop the deferred jobs whose tasks were revoked before they had a job."""
         self.jobs = [each for each in self.jobs if not self._announce_if_revoked(each.message)]
 
     def drop_retries_if_cancelled(self) -> bool:
@@ -94,7 +101,8 @@ class HeldFollowUps:
 
     def _announce_if_revoked(self, message: Message) -> bool:
         """If a message's task was revoked before it had a job, announce the revoke and return True."""
-        if message.id == self._request.id:  # its result may still be REVOKED from before a requeue
+        # A retry has the running task's id, whose stored state may still be REVOKED from before a requeue.
+        if message.id == self._request.id:
             return False
         revoked: bool = project.result_state(self._request.task.backend, message.id) == states.REVOKED
         if revoked and message.name in project.app().tasks:

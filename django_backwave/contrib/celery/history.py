@@ -25,10 +25,10 @@ _REJECTED_CLASS_PATH = path_of_class(TaskRejected)
 
 
 class TaskHistory(NamedTuple):
-    """What has happened since the job's last requeue.
+    """A summary of the earlier attempts of a task's job, since the job was last requeued.
 
     ``cut_off`` means that the task started, but Celery never learned its outcome. ``timed_out`` means that
-    the time limit ended it. ``abandoned`` is the attempt that started the task, if its worker died.
+    the time limit ended the task. ``abandoned`` is the attempt that started the task, if its worker died.
     """
 
     retries: int = 0
@@ -45,13 +45,13 @@ def read_history(context: JobContext) -> TaskHistory:
     """Return what happened to the job before the current attempt."""
     marks = store.read_marks(context.job_id, using=context.database)
     since = marks.get(store.REQUEUED, 0)
-    claims = context._claimed.attempt  # marks and attempt rows use the fence's attempt numbers
+    claims = context._claimed.attempt  # counts every claim, as the numbers in marks and Attempt rows do
     earlier = [] if claims == 1 else attempts_before(context.job_id, claims, using=context.database)
     attempts = {each.number: each for each in earlier if each.number > since}
     failures = [each for each in attempts.values() if each.outcome in FAILURES]
     started = marks.get(store.STARTED, 0)
     last = attempts.get(started)
-    asked_for = last and (
+    was_retried = last and (
         last.outcome == AttemptOutcome.SNOOZED or last.error_class in (RETRY, _REJECTED_CLASS_PATH)
     )
     is_abandoned = last is not None and last.outcome == AttemptOutcome.ABANDONED
@@ -60,7 +60,7 @@ def read_history(context: JobContext) -> TaskHistory:
         failures=len(failures),
         requeued=store.REQUEUED in marks,
         revoked=marks.get(store.REVOKED, 0) > since,
-        cut_off=started > since and not asked_for,
+        cut_off=started > since and not was_retried,
         timed_out=last is not None and last.error_class == TIMED_OUT_CLASS,
         abandoned=AttemptKey(context.job_id, started) if is_abandoned else None,
     )

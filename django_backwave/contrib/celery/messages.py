@@ -27,7 +27,7 @@ _VOLATILE_HEADER_PREFIXES = (
 
 
 class Message(NamedTuple):
-    """A message of Celery's protocol 2. The body is as Celery has serialized it."""
+    """A task message in Celery's protocol version 2. ``body`` is still in its serialized form."""
 
     queue: str
     body: str | bytes
@@ -46,7 +46,10 @@ class Message(NamedTuple):
 
     @classmethod
     def loads(cls, text: str, *, name: str, queue: str) -> Self:
-        """Parse a job's message. The job's name decides which task runs, and its queue where a retry goes."""
+        """Parse the output of ``dumps``.
+
+        ``name`` and ``queue`` come from the job's row, and become the message's task name and queue.
+        """
         # kombu's decoder is slower, and only needed for values that kombu has tagged, such as dates.
         stored = json.loads(text) if "__type__" in text else decode_json(text)
         body = b64decode(stored["base64"]) if "base64" in stored else stored["body"]
@@ -69,14 +72,14 @@ class Message(NamedTuple):
         return str(self.headers["task"])
 
     def timestamp_header(self, header: str) -> datetime | None:
-        """Return ``eta`` or ``expires`` in UTC."""
+        """Parse the header ``eta`` or ``expires`` as a datetime in UTC. Return None if it isn't set."""
         if not (given := self.headers.get(header)):
             return None
         aware: datetime = maybe_make_aware(maybe_iso8601(given), project.app().timezone)
         return aware.astimezone(UTC)
 
     def is_same_work_as(self, other: Self) -> bool:
-        """Whether this retry asks for the very same work as another message."""
+        """Whether two messages have the same queue, body, priority and headers, apart from retry metadata."""
         return self._comparison_key() == other._comparison_key()
 
     def _comparison_key(self) -> tuple[Any, ...]:
@@ -132,16 +135,17 @@ def _placeholder_task(app: Any) -> Any:
 
 
 def _detach_from_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
-    """Keep a chord from counting a requeued task twice, which would make the chord stop waiting too early.
+    """Remove chord references from a requeued task's ``links`` where the chord has already counted the task.
 
-    A step that fails also ends the rest of its chain, whose last step may be the chord's member.
+    A chord that counted a member twice would run its callback too early. The later tasks of the task's chain
+    are checked too, because the earlier failure also failed them, and the last may be the chord's member.
     """
     if links.get("chord") and project.result_state(backend, task_id) != states.PENDING:
         links["chord"] = None
     steps = list(links.get("chain") or ())
     for step in steps:
         if step.get("subtask_type") == "chord" and (body := step["kwargs"].get("body")):
-            steps.append(body)  # such a step ends with its body
+            steps.append(body)  # a nested chord ends with its callback, so check the callback too
         options = step["options"]
         member = options.get("chord") and options.get("task_id")
         if member and project.result_state(backend, member) == states.FAILURE:

@@ -1,7 +1,8 @@
 """Warns when one of the project's tasks is sent to another broker, where no ``backwave_worker`` gets it.
 
-The system checks can't see an app that is created later, as in ``wsgi.py``, or another service's environment.
-Nor can they see the flags and variables of ``celery beat``, so a misconfigured beat is stopped at startup.
+The system checks can't detect this if the app is created later, as in ``wsgi.py``, or if another service has
+a different environment. They can't see the flags and environment of ``celery beat`` either, so this module
+also stops a beat at startup if it would send to another broker.
 """
 
 import threading
@@ -20,7 +21,8 @@ logger = get_logger("celery")
 
 class _ThreadState(threading.local):
     def __init__(self) -> None:
-        # Keep several task ids, because an earlier receiver of the signal may send tasks too.
+        # The tasks that this thread last sent to backwave://. One id isn't enough, because another receiver
+        # of ``after_task_publish`` may send more tasks before this module's receiver runs.
         self.sent_task_ids: deque[object] = deque(maxlen=100)
 
 
@@ -35,7 +37,7 @@ def record_sent_task(task_id: object) -> None:
 def _warn_if_sent_elsewhere(sender: str, headers: dict[str, Any], **_: Any) -> None:
     if headers.get("id") in _thread_state.sent_task_ids or sender.startswith("celery."):
         return
-    # Tests often use memory://.
+    # Don't warn about the broker memory://, because tests often use it.
     if _uses_old_broker_on_purpose() or project.broker_schemes(project.app()) == {"memory://"}:
         return
     if _is_project_task(sender):
@@ -55,7 +57,7 @@ def _check_beat_on_start(sender: Any, **_: Any) -> None:
         )
     if _uses_old_broker_on_purpose() or not project.uses_other_broker(sender.app):
         return
-    # A second app may have a beat for another service.
+    # Stop only a beat that sends this project's tasks. A second app's beat may serve another service.
     if sender.app == project.app() or any(
         _is_project_task(each.task) for each in sender.scheduler.schedule.values()
     ):
@@ -69,7 +71,7 @@ def _check_beat_on_start(sender: Any, **_: Any) -> None:
 
 
 def _uses_old_broker_on_purpose() -> bool:
-    """Whether the project uses its old broker on purpose."""
+    """Whether another broker is intended: ``CELERY_APP`` is unset, or the check for brokers is silenced."""
     return not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS
 
 

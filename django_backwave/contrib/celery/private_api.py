@@ -14,7 +14,7 @@ from celery.utils.dispatch import Signal
 
 @contextmanager
 def preserve_current_app() -> Iterator[None]:
-    """Restore the current app after the block. Any new ``Celery()`` replaces it, even inside a group."""
+    """Restore Celery's current app after the block, because creating any ``Celery()`` object replaces it."""
     before = _state._tls.current_app
     try:
         yield
@@ -33,7 +33,7 @@ def apps_that_may_be_current() -> list[Any]:
 @contextmanager
 def without_django_setup() -> Iterator[None]:
     """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
-    # Patch the fixups of all apps, because in Celery 5.6 each one receives the others' import signals.
+    # Patch the Django fixups of all apps: in Celery 5.6, each fixup reacts when any app imports its tasks.
     owners = (getattr(each, "__self__", None) for each in receivers_of(signals.import_modules))
     fixups = [each.worker_fixup for each in owners if isinstance(each, DjangoFixup)]
     for fixup in fixups:
@@ -50,20 +50,23 @@ def forbid_waiting_for_results() -> None:
     _state._set_task_join_will_block(True)
 
 
-def tracer_of(task: Any, *, hostname: str, is_kept: bool) -> Any:
-    """Return a task's tracer. Unlike ``trace_task``, the tracer raises if it can't store a failure.
+def tracer_of(task: Any, *, hostname: str, reuse: bool) -> Any:
+    """Return Celery's tracer for a task: the function that runs the task and stores its result.
 
-    With ``is_kept`` the tracer is reused, as in a worker. A reused tracer can miss hooks and receivers that a
-    later test adds.
+    Unlike Celery's ``trace_task``, the tracer raises if it can't store a failure. With ``reuse``, a tracer
+    that was built earlier is returned. Tests don't reuse it, as it would miss hooks that were added since.
     """
-    if task.__trace__ is None or not is_kept:
+    if task.__trace__ is None or not reuse:
         # Look up the function on the module, because error trackers patch it there.
         task.__trace__ = trace.build_tracer(task.name, task, app=task.app, hostname=hostname)
     return task.__trace__
 
 
 def send_worker_init(worker: Any) -> None:
-    """Send ``worker_init``, but not to Celery's Django fixup: it would close connections around each task."""
+    """Send the signal ``worker_init`` to all receivers except Celery's Django fixup.
+
+    On that signal, the fixup would start closing the database connections before and after each task.
+    """
     others = Signal(name="worker_init")
     for receiver in signals.worker_init._live_receivers(worker):
         if getattr(receiver, "__module__", None) != "celery.fixups.django":
@@ -98,12 +101,12 @@ def without_receivers() -> Iterator[None]:
         yield
     finally:
         for signal, receivers in kept.items():
-            receivers += signal.receivers  # another thread may have connected one
-            signal.receivers = receivers  # the same list, because tracers keep it
+            receivers += signal.receivers  # keep the receivers that other threads connected during the block
+            signal.receivers = receivers  # restore the original list object, which Celery's tracers reference
 
 
 def verify_setup_api(app: Any) -> None:
-    """Raise if a private name used in worker setup has changed. Calls nothing that alters the process."""
+    """Raise if one of Celery's private APIs that worker setup uses has changed. This has no side effects."""
     signature(trace.setup_worker_optimizations).bind(app, "hostname")
     signature(_state._set_task_join_will_block).bind(True)
     signature(DjangoWorkerFixup.validate_models).bind(DjangoFixup.worker_fixup)

@@ -1,4 +1,4 @@
-"""Celery's revoke: a cancel that spares the tasks that have started."""
+"""Implements Celery's revoke, which cancels waiting tasks but lets started tasks keep running."""
 
 from collections.abc import Sequence
 from uuid import UUID

@@ -31,7 +31,7 @@ _self_test_lock = threading.Lock()
 
 
 class _RecordingBackend(DisabledBackend):  # type: ignore[misc]
-    """Remembers the last state that it was given."""
+    """A result backend that only remembers the last task state that was stored in it."""
 
     state: str | None = None
 
@@ -40,7 +40,7 @@ class _RecordingBackend(DisabledBackend):  # type: ignore[misc]
 
 
 class _TrialDelivery:
-    """One delivery of the dummy task. Each public method tests one part of Celery."""
+    """Delivers the dummy task once. Each ``check_*`` method tests how Celery handles one kind of outcome."""
 
     def __init__(self, app: Any) -> None:
         class SelfTest(celery.Task):  # type: ignore[misc]
@@ -48,7 +48,7 @@ class _TrialDelivery:
             error: Exception | None = None
 
             def before_start(self, *_: Any) -> None:
-                if self.error:  # not in the body, where Sentry would report it
+                if self.error:  # raised in this hook, because Sentry would report an error in ``run``
                     raise self.error
 
             def run(self, x: int, y: int) -> tuple[Any, ...]:
@@ -70,7 +70,7 @@ class _TrialDelivery:
     def _run_tracer(self, error: Exception | None = None) -> tuple[Any, ...]:
         request, self._task.error = self._request, error
         request.on_accepted(os.getpid(), clock.monotonic())
-        tracer = private_api.tracer_of(self._task, hostname=request.hostname, is_kept=False)
+        tracer = private_api.tracer_of(self._task, hostname=request.hostname, reuse=False)
         result, info, seconds, text = tracer(request.id, request.args, request.kwargs, request.request_dict)
         Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         return (info.state, info.retval) if info else (result, text)
@@ -120,31 +120,32 @@ def _expect(found: object, expected: object) -> None:
 
 def run() -> None:
     """Raise CommandError unless Celery behaves as this package expects."""
-    # A second worker in this process must not mute the signals of the first one's tasks.
+    # The self-test disconnects all of Celery's signal receivers while it runs. With the lock it runs only
+    # once, so a second worker in this process can't do that while the first is already running tasks.
     with _self_test_lock:
         _run_once()
 
 
 @cache
 def _run_once() -> None:
-    part, level = "signals", logging.root.manager.disable
+    api, level = "signals", logging.root.manager.disable
     logging.disable()
     try:
         with private_api.without_receivers():
-            part = "setup of a worker"
+            api = "setup of a worker"
             # Use none of the project's settings, nor its loader or Django's fixup.
             app = celery.Celery(
                 "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
             )
             private_api.verify_setup_api(app)
-            for name, use in _CHECKS_BY_PART.items():
-                part = "Request"
+            for name, check in _CHECKS_BY_PART.items():
+                api = "Request"
                 trial = _TrialDelivery(app)
-                part = name
-                use(trial)
+                api = name
+                check(trial)
     except Exception as error:
         raise CommandError(
-            f"Celery {celery.__version__} failed the worker's self-test in its {part} ({error!r}), so tasks "
+            f"Celery {celery.__version__} failed the worker's self-test in its {api} ({error!r}), so tasks "
             f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED_VERSIONS}". '
             "If you have such a version, look for code that patches Celery."
         ) from error

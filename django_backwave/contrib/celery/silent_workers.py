@@ -1,8 +1,8 @@
-"""Reports a cancelled task as REVOKED when the worker that should stop it has gone silent.
+"""Reports a cancelled task as REVOKED when the worker that should stop it no longer sends heartbeats.
 
-Only the result changes. The worker may be frozen and not dead, so the job keeps its lease, its key and its
-place under limits. When the job ends, ``untraced_outcomes.py`` sends ``task_revoked`` and notifies the chord,
-so that both happen only once.
+Only the task's result in Celery's backend changes. The worker may be frozen and not dead, so the job keeps
+its lease and its key, and still counts against its limits. The signal ``task_revoked`` and the notification
+of a chord are left to ``untraced_outcomes.py`` when the job ends, so that both happen only once.
 """
 
 from collections.abc import Collection
@@ -32,7 +32,7 @@ logger = get_logger("celery")
 
 
 def store_revoked(job_ids: Collection[UUID], *, using: str) -> None:
-    """Store REVOKED for those of these jobs that were asked to stop, and whose worker is silent."""
+    """Store the result REVOKED for these jobs, if they have a cancel request and an unresponsive worker."""
     if jobs := list(_cancelled_jobs_of_silent_workers(using).filter(pk__in=job_ids).readable()):
         discovery.discover_if_possible()  # a task may have a result backend of its own
     for job in jobs:
@@ -51,9 +51,9 @@ def _cancelled_jobs_of_silent_workers(using: str) -> Any:
 
 def _store_revoked_result(request: Any) -> None:
     backend = request.task.backend
-    # A worker may die after its task's result is stored, and before the job's outcome is.
+    # Don't overwrite a final result: the worker may have stored the task's result just before it died.
     if request.store_errors and project.result_state(backend, request.id) not in states.READY_STATES:
-        # Not mark_as_revoked(), which would count the task in its chord a second time.
+        # Avoid mark_as_revoked(): it counts the task as done in its chord, which the job's end does again.
         error = TaskRevokedError("revoked")
         backend.store_result(request.id, error, states.REVOKED, request=private_api.context_of(request))
 
@@ -63,7 +63,10 @@ def _find_cancel_requests(_: Expression, using: str) -> list[QuerySet[Job]]:
 
 
 class SilentWorkerSweep(AddOn):
-    """Covers cancels in the admin, and revokes that came before the dead worker counted as silent."""
+    """Regularly stores REVOKED for cancelled tasks whose workers have stopped sending heartbeats.
+
+    Celery's revoke does that itself, but not if the worker had only just died. A cancel in the admin doesn't.
+    """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
@@ -71,7 +74,7 @@ class SilentWorkerSweep(AddOn):
         self._reported: set[AttemptKey] = set()
 
     def sweep(self) -> SweepResult:
-        """Have the reporter thread store the results, so that a slow result backend delays no claim."""
+        """Store the results in the reporter thread, so that a slow result backend doesn't delay claims."""
         using = self.runtime.using
         found = {
             AttemptKey(*row) for row in _cancelled_jobs_of_silent_workers(using).values_list("pk", "attempt")

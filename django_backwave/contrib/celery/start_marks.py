@@ -1,4 +1,4 @@
-"""Commits a mark for a task's start before the task runs. See ``store/running/celery_marks.py``."""
+"""Records that a task has started, so that later attempts know. See ``store/running/celery_marks.py``."""
 
 import threading
 from functools import partial
@@ -21,17 +21,24 @@ _thread_state = _ThreadState()
 
 @session_changes.untracked()
 def mark_start(context: JobContext) -> bool:
-    """Write the start mark. Return False, and so forbid the start, after a lost lease or a cancel request."""
+    """Commit a mark that says the task has started, and return whether the task may run.
+
+    Returns False if the job's lease is lost or its cancel was requested.
+    """
     key, using = context._claimed.key, context.database
     start = partial(
         store.mark_started, key, after=_thread_state.succeeded, worker=context._worker, using=using
     )
     database = connections[using]
-    if database.in_atomic_block and database.vendor != "sqlite":  # an AROUND hook has opened a transaction
+    # An AROUND hook may have opened a transaction. The mark must commit now, so use another connection.
+    if database.in_atomic_block and database.vendor != "sqlite":
         return connection.call_in_sender_thread(start)
     return start()
 
 
 def remember_success(context: JobContext) -> None:
-    """Remember that this attempt succeeded, so that the thread's next start mark can record that too."""
+    """Remember that this attempt succeeded. The next start mark that this thread writes also records that.
+
+    The success is then known even if the worker dies before it has written the attempt's outcome.
+    """
     _thread_state.succeeded = context._claimed.key

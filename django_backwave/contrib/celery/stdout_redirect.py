@@ -25,7 +25,7 @@ _thread_state = _ThreadState()
 
 
 class _CopyingStream:
-    """Behaves as the stream that it wraps, and also logs the text."""
+    """Wraps a text stream, and also writes everything that is printed to it to the log files."""
 
     def __init__(self, stream: TextIO, level: int) -> None:
         self._stream, self._level = stream, level
@@ -35,7 +35,7 @@ class _CopyingStream:
 
     @property  # type: ignore[misc] # object.__class__ is writable
     def __class__(self) -> type:
-        """Let ``isinstance()`` answer as it does for the stream."""
+        """Report the wrapped stream's class, so that ``isinstance()`` checks on the wrapper still pass."""
         return type(self._stream)
 
     def write(self, text: str) -> int:
@@ -57,7 +57,7 @@ class _CopyingStream:
         if not logger.isEnabledFor(self._level):
             return
         record = logger.makeRecord(logger.name, self._level, "", 0, text, (), None)
-        # Looked up each time, because with %I in the name each runner opens a file of its own.
+        # Look up the handlers on each write: if the log file's name contains %I, each runner replaces them.
         for handler in logging.root.handlers:
             if self._is_other_file(handler) and self._level >= handler.level:
                 handler.handle(record)
@@ -72,7 +72,7 @@ class _CopyingStream:
 
 def copy_to_log_files(level: int) -> None:
     """Wrap ``sys.stdout`` and ``sys.stderr``, so that their output is also logged at ``level``."""
-    # Not isinstance(), which would wrap a stream a second time.
+    # Test the real type, because an already wrapped stream passes isinstance() and would be wrapped again.
     if issubclass(type(sys.stdout), io.TextIOWrapper):
         sys.stdout = _CopyingStream(sys.stdout, level)
     if issubclass(type(sys.stderr), io.TextIOWrapper):

@@ -1,9 +1,11 @@
-"""Passes a job's message to Celery's tracer, and turns the result into the attempt's outcome.
+"""Runs a job's message through Celery's tracer, and turns the result into the attempt's outcome.
+
+The tracer is Celery's function that calls a task, stores its result and sends its signals.
 
 A failure that Celery has stored and logged dead-letters the job immediately. Any other failure leads to
-another attempt, which finds the start mark and tells Celery that the task was lost. So if an ``AROUND`` hook
-raises after a task has returned, the body runs again only with ``acks_late``. An atomic task has already
-succeeded at that point.
+another attempt, which sees that the task has already started and tells Celery that the task was lost.
+So if an ``AROUND`` hook raises after a task has returned, the task runs again only with ``acks_late``.
+An atomic task doesn't run again, because its success has been committed by then.
 """
 
 import os
@@ -59,16 +61,21 @@ _prepare_lock = threading.Lock()
 
 
 class _Through(BaseException):
-    """Carries an exception past Celery's tracer and past ``_TaskAttempt.run``, to the worker."""
+    """Wraps an exception that must reach the worker without being handled as a failure of the Celery task.
+
+    It is a BaseException, so that neither Celery's tracer nor ``_TaskAttempt.run`` catches it.
+    """
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
 
 
-def run(context: JobContext, name: str, text: str) -> str | None:
-    """Run a task as its job's handler. The output is the result as Celery logs it, or the task's state."""
+def run(context: JobContext, name: str, stored_message: str) -> str | None:
+    """Run a task from its stored message. Return the result's repr, or else the task's state, as output."""
     try:
-        return _TaskAttempt(context, Message.loads(text, name=name, queue=context._claimed.queue)).run()
+        return _TaskAttempt(
+            context, Message.loads(stored_message, name=name, queue=context._claimed.queue)
+        ).run()
     except _Through as carried:
         error = carried.error
     raise error
@@ -76,7 +83,10 @@ def run(context: JobContext, name: str, text: str) -> str | None:
 
 @contextmanager
 def _hide_from_error_trackers() -> Iterator[None]:
-    """Keep error trackers from reporting Celery's line about an earlier attempt. They get the dead letter."""
+    """Keep error trackers from reporting the errors that Celery logs in the block.
+
+    Those errors are about an earlier attempt. Trackers get a single event if the job is dead-lettered.
+    """
     token = reporting_attempt.set(True)
     try:
         yield
@@ -102,20 +112,24 @@ def _wrap_task_body(task: Any) -> None:
         return
 
     @wraps(body)
-    def watched(*args: Any, **kwargs: Any) -> Any:
+    def wrapped_body(*args: Any, **kwargs: Any) -> Any:
         attempt = _current_attempt.get()
         if attempt is None or attempt.body_started or task.request.id != attempt.request.id:
             return body(*args, **kwargs)
         return attempt.run_body(partial(body, *args, **kwargs))
 
-    vars(watched)["_backwave_watches"] = task
-    task.run, task.__trace__ = watched, None  # reset the tracer, which has captured the unwrapped function
+    vars(wrapped_body)["_backwave_watches"] = task
+    task.run, task.__trace__ = (
+        wrapped_body,
+        None,
+    )  # reset the tracer, which has captured the unwrapped function
 
 
 class _RejectRecorder:
     """Records whether Celery rejects a message with a requeue.
 
-    This is a separate object, because a callback on ``_TaskAttempt`` would form a cycle with its request.
+    The callback is not a method of ``_TaskAttempt``, because the request would then reference the attempt
+    that references it, and such a cycle delays garbage collection.
     """
 
     requeue_requested = False
@@ -125,7 +139,7 @@ class _RejectRecorder:
 
 
 class _TaskAttempt:
-    """Does for one attempt what Celery's worker does for one delivery."""
+    """Runs one attempt of a task's job, in the way that Celery's worker handles one delivered message."""
 
     request: Any
     _follow_ups: HeldFollowUps
@@ -146,20 +160,23 @@ class _TaskAttempt:
             prepare_process(self._app)
             _wrap_task_body(self._task)
         self._app.set_current()
-        # A requeue before the first attempt matters only for the expiry and for a chord.
+        # Skip the history queries on a job's first attempt. Its history could only contain a requeue, which
+        # matters only if the task has an expiry or belongs to a chord.
         was_claimed = self._context._claimed.attempt > 1
         has_past = was_claimed or any(map(self._message.headers.get, ("expires", "group")))
-        past = history.read_history(self._context) if has_past else TaskHistory()
-        if past.revoked:
+        earlier = history.read_history(self._context) if has_past else TaskHistory()
+        if earlier.revoked:
             raise EndAsCancelled("revoked")
-        self._build_request(past)
+        self._build_request(earlier)
         tokens = (
             _current_attempt.set(self),
             sending.send_interceptor.set(lambda outgoing: self._follow_ups.intercept(outgoing)),
         )
         try:
             with self._transaction_stack:
-                return self._handle_lost_task(past) if self._is_lost(past) else self._run_through_tracer()
+                return (
+                    self._handle_lost_task(earlier) if self._is_lost(earlier) else self._run_through_tracer()
+                )
         except Exception as error:
             if self._completion is None or isinstance(error, DatabaseBusy) or _may_have_committed(error):
                 raise
@@ -168,15 +185,18 @@ class _TaskAttempt:
             _current_attempt.reset(tokens[0])
             sending.send_interceptor.reset(tokens[1])
 
-    def _build_request(self, past: TaskHistory) -> None:
+    def _build_request(self, earlier: TaskHistory) -> None:
         message, self._rejection = self._message, _RejectRecorder()
-        message.headers["retries"] = (message.headers.get("retries") or 0) + past.retries
-        if past.requeued:  # an operator wants the task to run, even if it has expired
+        message.headers["retries"] = (message.headers.get("retries") or 0) + earlier.retries
+        if earlier.requeued:  # an operator wants the task to run, even if it has expired
             message.headers["expires"] = None
         try:
-            redelivered = past.cut_off or past.failures > past.retries
+            redelivered = earlier.cut_off or earlier.failures > earlier.retries
             self.request = message.request(
-                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._rejection.reject
+                self._task,
+                redelivered=redelivered,
+                requeued=earlier.requeued,
+                on_reject=self._rejection.reject,
             )
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
@@ -186,32 +206,36 @@ class _TaskAttempt:
 
     # Handling an earlier attempt that was cut off.
 
-    def _is_lost(self, past: TaskHistory) -> bool:
-        """Whether the task must not start again. Also reports a timeout, or too many losses, to Celery."""
-        if past.timed_out:
+    def _is_lost(self, earlier: TaskHistory) -> bool:
+        """Whether an earlier attempt was cut off after the task had started, and the task may not run twice.
+
+        This also reports an earlier timeout to Celery. It dead-letters the job, by raising, after a timeout
+        that Celery doesn't requeue, or after too many lost attempts.
+        """
+        if earlier.timed_out:
             error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
             with _hide_from_error_trackers():
                 untraced_outcomes.report_timeout(self.request, error)
             if not self._rejection.requeue_requested:
                 self._give_up(error)
-            # Celery can't reuse the old request.
-            self._build_request(TaskHistory(cut_off=True, requeued=past.requeued))
-        if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
+            # The old request has recorded the timeout, so build a new one for the next delivery.
+            self._build_request(TaskHistory(cut_off=True, requeued=earlier.requeued))
+        if earlier.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._store_failure_and_give_up(
-                WorkerLostError(f"The task was lost or rejected {past.failures} times.")
+                WorkerLostError(f"The task was lost or rejected {earlier.failures} times.")
             )
-        return past.cut_off and self._definition.job.starts_once
+        return earlier.cut_off and self._definition.job.starts_once
 
-    def _handle_lost_task(self, past: TaskHistory) -> str | None:
+    def _handle_lost_task(self, earlier: TaskHistory) -> str | None:
         error = WorkerLostError("The task may have started when its process ended, so it does not run again.")
-        succeeded = past.abandoned and store.has_succeeded(past.abandoned, using=self._context.database)
+        succeeded = earlier.abandoned and store.has_succeeded(earlier.abandoned, using=self._context.database)
         if succeeded or project.result_state(self._task.backend, self.request.id) == states.SUCCESS:
-            if self._follow_ups.has_next_steps:  # the next steps were held back, and are lost
+            if self._follow_ups.has_next_steps:  # fail, because the chain's next tasks were never written
                 self._store_failure_and_give_up(error)
             return str(states.SUCCESS)
         with _hide_from_error_trackers(), untraced_outcomes.tolerate_hook_errors(self.request):
             self.request.on_failure(untraced_outcomes.to_exception_info(error))
-        # Unless ``retry_on_worker_lost`` has just sent a retry, the task ends here.
+        # Dead-letter the job, unless ``on_failure`` has just sent a retry (option ``retry_on_worker_lost``).
         if not any(each.message.id == self.request.id for each in self._follow_ups.jobs):
             self._give_up(error)
         return self._complete(states.RETRY)
@@ -220,16 +244,16 @@ class _TaskAttempt:
 
     def _run_through_tracer(self) -> str | None:
         request, task = self.request, self._task
-        # In a test, the clock of the jobs may have reached the eta while Celery's has not.
+        # Check the expiry against the later of now and the eta: a test may run a job before its real eta.
         if request.expires and request.expires < max(filter(None, [self._app.now(), request.eta])):
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
         if not start_marks.mark_start(self._context):
-            raise Snooze(1)  # the settle finds the cancel request, or the lost lease
+            raise Snooze(1)  # end the attempt; writing its outcome then handles the cancel or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
         soft = soft if soft and project.has_time_limits() else None
-        tracer = private_api.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
+        tracer = private_api.tracer_of(task, hostname=request.hostname, reuse=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 result, info, seconds, text = tracer(*_tracer_arguments(request))
@@ -240,16 +264,17 @@ class _TaskAttempt:
                 return self._complete(states.RETRY)
             try:
                 self._store_failure_and_give_up(error)
-            except Exception:  # another attempt would repeat a task that has ended, or call it lost
+            except Exception:  # dead-letter anyway: another attempt would rerun the task or report it as lost
                 logger.exception(untraced_outcomes.NOT_STORED_MESSAGE, self._context.job_id)
                 self._give_up(error)
-        # The body has returned, and then something else has failed, such as storing the result.
+        # An atomic task has returned, but Celery failed afterwards, for example when storing the result.
+        # Roll back the task's writes, and fail the job.
         if info and info.state != states.IGNORED and self._completion is not None:
             self._roll_back(info.retval)
             self._store_failure_and_give_up(info.retval)
         # Celery re-raises a MemoryError to end its worker, although the failure is already stored.
         with suppress(MemoryError):
-            # Celery's worker never calls the on_success of a task's own Request class.
+            # Call the base class's method, because Celery's worker also ignores overrides of on_success.
             Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         if info is None:
             return self._complete(None if result is None else to_storable_text(text)[:1024])
@@ -268,10 +293,11 @@ class _TaskAttempt:
         except Exception as error:
             may_repeat = not (self._definition.job.starts_once or self._follow_ups.continues_the_task)
             if may_repeat and is_caused_by_stop_signal(error, self._context._switch):
-                raise _Through(error) from None  # the job is handed back, so Celery must store no failure
+                # The shutdown returns the job to the queue, so keep Celery from storing a failure.
+                raise _Through(error) from None
             raise
         finally:
-            self._context._switch.die_if_kill_pending()  # before the tracer can store a result
+            self._context._switch.die_if_kill_pending()  # a task that is being killed must store no result
             drop_broken_connections()  # the tracer's results and errbacks may need the database
         if self._follow_ups.continues_the_task:
             self._write_retry_early()
@@ -279,14 +305,15 @@ class _TaskAttempt:
         return value
 
     def _write_retry_early(self) -> None:
-        """Write the retry from ``retry(throw=False)``. It must exist before the tracer stores SUCCESS."""
+        """Write the job for a ``retry(throw=False)`` now, before Celery stores SUCCESS for the task."""
         using = self._context.database
-        # A task that reruns after a loss would send the retry twice, so its retry commits with its success.
+        # Don't write early with ``acks_late`` or in a transaction. Such a task runs again after a crash and
+        # would send a second retry, so its retry is committed together with its success instead.
         if self._task.acks_late or connections[using].in_atomic_block:
             if store.is_cancelled_or_revoked(self._context._claimed.key, using=using):
                 raise _Through(EndAsCancelled("revoked"))
             return
-        with suppress(DatabaseBusy):  # then ``_complete`` tries again
+        with suppress(DatabaseBusy):  # the retry then stays deferred, and is written with the job's success
             with handler_transaction(using):
                 if self._follow_ups.drop_retries_if_cancelled():
                     raise _Through(EndAsCancelled("revoked"))
@@ -295,22 +322,22 @@ class _TaskAttempt:
 
     def _run_in_transaction(self, body: Callable[[], Any]) -> Any:
         with ExitStack() as block:
-            block.callback(drop_broken_connections)  # also after the commit, which comes later
+            block.callback(drop_broken_connections)  # runs when the transaction ends, by rollback or commit
             try:
-                done = block.enter_context(self._context.atomic())
+                completion = block.enter_context(self._context.atomic())
             except DatabaseBusy as error:
                 raise _Through(error) from None
             try:
                 value = body()
-            except Ignore:  # the job succeeds, so the task's writes must commit
-                self._keep_transaction_open(block, done)
+            except Ignore:  # Celery's Ignore counts as a success of the job, so the task's writes must commit
+                self._keep_transaction_open(block, completion)
                 raise
-            self._keep_transaction_open(block, done)
+            self._keep_transaction_open(block, completion)
         return value
 
-    def _keep_transaction_open(self, block: ExitStack, done: Completion) -> None:
+    def _keep_transaction_open(self, block: ExitStack, completion: Completion) -> None:
         self._transaction_stack.push(block.pop_all())
-        self._completion = done
+        self._completion = completion
 
     def _roll_back(self, error: BaseException) -> None:
         if self._completion is not None:
@@ -337,14 +364,15 @@ class _TaskAttempt:
         return self._complete(state)
 
     def _retry_in_this_job(self, retry: Message, error: Any) -> None:
-        """Raise to retry within this job, or return if the retry needs a new job.
+        """Raise an exception that makes the worker retry this same job. Return if a new job is needed.
 
-        A new job is needed near ``max_attempts``, for example, because only ``max_retries`` may end retries.
+        For example, a new job is needed when this job is close to its ``max_attempts``, because only Celery's
+        ``max_retries`` may limit the number of a task's retries.
         """
         eta = retry.timestamp_header("eta")
         wait = max((eta - self._app.now()).total_seconds() if eta else 0.0, 1.0)
         if self._task.name == CHORD_UNLOCK_TASK and self.request.kwargs.get("max_retries") is None:
-            raise Snooze(wait)  # polling is no failure
+            raise Snooze(wait)  # the task only polls for the chord's end, so don't count a failure
         is_next = retry.headers["retries"] == self._message.headers["retries"] + 1
         if (
             is_next
@@ -352,12 +380,12 @@ class _TaskAttempt:
             and self._context.failures + 3 < self._context._claimed.max_attempts
         ):
             cause = error.exc if isinstance(error.exc, BaseException) else None
-            caught = error.__context__ if cause is None else cause  # a bare retry() in an except block
+            caught = error.__context__ if cause is None else cause  # retry() without exc= in an except block
             reason = str(error) if caught is None else retry_message(str(error), path_of_class(type(caught)))
             raise TaskRetry(wait, reason=reason) from cause
 
     def _complete(self, output: str | None) -> str | None:
-        """Write the held jobs in the same transaction as this job's success, so that each exists once."""
+        """Finish the job successfully, and write its deferred jobs in the same transaction as the success."""
         if self._completion is None and not self._follow_ups.jobs:
             start_marks.remember_success(self._context)
             return output
@@ -387,7 +415,8 @@ class _TaskAttempt:
         self._follow_ups.drop_retries_if_cancelled()
         for outgoing in self._follow_ups.jobs:
             outgoing.write()
-        if isinstance(error, DatabaseBusy | Retry | Snooze):  # the worker would run the job again
+        # Replace the exceptions that would make the worker run the job again instead of dead-lettering it.
+        if isinstance(error, DatabaseBusy | Retry | Snooze):
             error = GiveUp(f"The task raised {error!r}, which only a @job may. Use self.retry().")
         self._raise_reported(error)
 

@@ -20,9 +20,9 @@ def _lazy_module(module: str) -> Any:
     return import_module(f"django_backwave.contrib.celery.{module}")
 
 
-def _call_control(function: str, argument: Any) -> Any:
+def _call_control(function_name: str, argument: Any) -> Any:
     return _lazy_module("connection").call_outside_event_loop(
-        partial(getattr(_lazy_module("control"), function), argument)
+        partial(getattr(_lazy_module("control"), function_name), argument)
     )
 
 
@@ -32,7 +32,10 @@ def _not_supported_error(text: str) -> Exception:
 
 
 class _LazyDeclareResult:
-    """Replaces kombu's result tuple. It counts lazily, because Celery declares a queue before it sends."""
+    """The result of ``queue_declare``, which counts the queue's tasks only when the count is read.
+
+    Celery declares a queue before it sends a task, and a COUNT query for each send would be wasteful.
+    """
 
     consumer_count = 0
 
@@ -74,7 +77,9 @@ class Channel(memory.Channel):  # type: ignore[misc]
     def _queues_of(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
-        if not self._has_bindings:  # bindings are per process, and Celery declares only the routed queue
+        # kombu's in-memory bindings exist only in this process, and Celery declares just the queue that it
+        # routes to. So declare all of the app's queues once, to find every queue bound to the exchange.
+        if not self._has_bindings:
             for queue in list(_lazy_module("project").app().amqp.queues.values()):
                 queue(self).declare()
             self._has_bindings = True
@@ -98,14 +103,17 @@ class Channel(memory.Channel):  # type: ignore[misc]
             super().basic_publish(made, *to)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Declare a queue, and return its number of due tasks. A passive declaration only asks for that."""
+        """Declare a queue, and return a result with its number of due tasks.
+
+        The tasks are counted immediately for a passive declaration, and otherwise only on demand.
+        """
         declared = super().queue_declare(queue, **options)
         if passive:
             return declared._replace(message_count=_call_control("count_due_tasks", queue))
         return _LazyDeclareResult(declared.queue)
 
     def queue_purge(self, queue: str, **options: Any) -> Any:
-        """Cancel the tasks that wait."""
+        """Cancel the tasks that wait in a queue. A remote-control queue is purged in memory instead."""
         return (
             super().queue_purge(queue, **options)
             if queue.endswith(_REMOTE_CONTROL_SUFFIX)

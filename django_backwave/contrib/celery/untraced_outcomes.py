@@ -1,4 +1,7 @@
-"""Tells Celery of outcomes that its tracer didn't see, so that ``get()``, errbacks and chords can proceed."""
+"""Reports to Celery the outcomes that occur outside a task's own run, such as a timeout or a cancel.
+
+Without this, ``result.get()``, errbacks and chords would wait for such a task forever.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -39,9 +42,10 @@ def to_exception_info(error: BaseException) -> Any:
 
 @contextmanager
 def tolerate_hook_errors(request: Any) -> Iterator[None]:
-    """Wrap the storing of a failure. Once it is stored, errors from errbacks and hooks are only logged.
+    """Log and suppress the errors of errbacks and hooks in a block that stores a task's failure.
 
-    Otherwise the job would get another attempt, which would call all of them again.
+    Raising would give the job another attempt, which would call the errbacks and hooks again.
+    An error is only re-raised if the failure itself hasn't been stored.
     """
     try:
         yield
@@ -62,7 +66,10 @@ def store_failure(request: Any, error: BaseException) -> None:
 
 
 def report_timeout(request: Any, error: TimeLimitExceeded) -> None:
-    """Report a hard time limit to a request. Celery's pool calls two methods, and each stores the failure."""
+    """Report an exceeded hard time limit by calling ``on_timeout`` and ``on_failure``, as Celery's pool does.
+
+    Celery's own ``on_timeout`` stores the failure. If a project overrides it, ``on_failure`` stores it.
+    """
     [seconds], info, is_sent = error.args, to_exception_info(error), False
     request.time_start = request.app.now().timestamp() - seconds  # for hooks that log a duration
     if type(request).on_timeout is Request.on_timeout:
@@ -90,7 +97,10 @@ def _send_failure_signal(request: Any, error: BaseException, info: Any) -> None:
 
 
 def clear_revoked_state(request: Any) -> None:
-    """Clear a REVOKED state from before a requeue, which would stop the step that inherits this task's id."""
+    """Replace a REVOKED result that is left from before a requeue with STARTED.
+
+    Otherwise the replacement task, which inherits this task's id, would be dropped as revoked.
+    """
     if project.result_state(backend := request.task.backend, request.id) == states.REVOKED:
         backend.store_result(request.id, None, states.STARTED, request=private_api.context_of(request))
 
@@ -99,7 +109,8 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
     """Store REVOKED as the result of cancelled jobs, and FAILURE as the result of dead letters.
 
     If the result backend is unreachable, a result stays unchanged. To update it later, requeue and cancel its
-    job. As in Celery, the rest of a revoked step's chain stays PENDING, and so does a chord that waits.
+    job. As in Celery, the tasks after a revoked task in a chain stay PENDING, and so does a chord that waits
+    for them.
     """
     ended = [each.value for each in REQUEUEABLE]
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
@@ -108,7 +119,7 @@ def store_final_results(job_ids: Sequence[UUID], *, using: str, killed: bool) ->
     requeued = store.read_marked_attempts(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
-            # Errbacks and a chord's body stay in the shard.
+            # Select the job's shard, so that errbacks and chord callbacks are enqueued on the same shard.
             with shards.in_database(shards.alias_if_sharded(using)):
                 _store_final_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # an unreachable result backend must not keep an operator from cancelling

@@ -36,7 +36,7 @@ ACTOR = "backwave_clear_copy"
 
 
 class Command(EscapingCommand):
-    """Checks all databases before it changes any of them."""
+    """Discards the jobs and pauses the schedules of a copy. Checks all databases before changing any."""
 
     help = "In a restored copy of production: discard all jobs that could run, and pause all schedules."
 
@@ -131,16 +131,17 @@ def _requeueable_jobs(using: str) -> QuerySet[Job]:
 
 def _active_schedules(using: str) -> Iterator[ScheduleRow]:
     """Yield the schedules that are not paused, also the declared ones that have no row yet."""
-    survey, last = StatusReader(declared_rules(using), using=using), ""
-    while page := survey.page(after=last, search="", size=BATCH_SIZE):
+    reader, last = StatusReader(declared_rules(using), using=using), ""
+    while page := reader.page(after=last, search="", size=BATCH_SIZE):
         yield from (each.row for each in page if not each.row.paused_at)
         last = page[-1].row.id
 
 
 def _clear_database(using: str) -> None:
-    """Pause the schedules, delete unsent messages, and cancel and discard the jobs of one database.
+    """Pause the schedules, delete the unsent messages, and cancel and discard the jobs of one database.
 
-    The order matters: deleting a message enqueues a job, and only an ended job can be discarded.
+    The order matters. Messages go before jobs, because deleting a message enqueues a job. Cancelling goes
+    before discarding, because only a job that has ended can be discarded.
     """
 
     def in_batches(rows: QuerySet[Any], change: Callable[..., object]) -> None:
@@ -152,12 +153,12 @@ def _clear_database(using: str) -> None:
     in_batches(
         Outgoing.objects.using(using).all(), partial(message_sequences.discard, flush_of=new_flush_job)
     )
-    # Celery's result backend may still be production's, and its errbacks would be new jobs.
+    # Don't notify Celery: its result backend may still be production's, and errbacks would enqueue new jobs.
     in_batches(_unfinished_jobs(using), partial(cancel, tell_celery=False))
     for worker in set(Lease.objects.using(using).values_list("worker", flat=True)):
         while expire_dead_worker(worker, ordered=True, jitter=lambda: 0.0, using=using):
             pass
-    # Discard, because a requeue by filter skips discarded jobs.
+    # Discard the ended jobs, so that a later bulk requeue, which skips discarded jobs, can't run them.
     in_batches(
         _requeueable_jobs(using), partial(discard, note="A copy of production", done=False, among=REQUEUEABLE)
     )

@@ -92,7 +92,7 @@ class Command(ShardSafeCommand):
         add("--reload", action="store_true", help="Restart when code changes. Only under DEBUG.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Record that the command owns this process, and so may end it."""
+        """Record that the command was started from a shell, so that it may handle signals and exit."""
         self._owns_process = True
         signals.exit_on_sigterm_as_pid_1()
         signals.ignore_user_signals()
@@ -150,7 +150,8 @@ class Command(ShardSafeCommand):
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
-        # A live reloader ends this process after a requested stop. After a problem or recycling, exit here.
+        # Under --reload, the reloader ends this process after a requested stop. But if the consumer stopped
+        # by itself, after a problem or at its memory limit, the process has to exit here.
         if parent is not None and not system.is_orphan(parent):
             if problem or recycled:
                 end_process(1 if problem else RESTART_EXIT_CODE)
@@ -158,14 +159,16 @@ class Command(ShardSafeCommand):
             end_process(int(bool(problem)))
 
 
-def _select_receivers(typed: list[str] | None) -> dict[str, Receiver]:
+def _select_receivers(queue_options: list[str] | None) -> dict[str, Receiver]:
     receivers = declared()
     if not receivers:
         raise CommandError(
             'No broker queue has a handler. Write @on_message("payments") in an app\'s jobs.py.'
         )
     names = [
-        name.strip() for text in typed or () for name in ([text] if text in receivers else text.split(","))
+        name.strip()
+        for text in queue_options or ()
+        for name in ([text] if text in receivers else text.split(","))
     ]
     for name in (name for name in names if name not in receivers):
         raise CommandError(

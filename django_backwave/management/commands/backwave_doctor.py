@@ -14,7 +14,7 @@ from django_backwave.monitoring.bridge_checks import run_bridge_checks
 from django_backwave.monitoring.doctor import run_all_checks
 from django_backwave.monitoring.doctor_checks import CheckLimits, CheckResult, Severity
 
-#: The standard exit codes of monitoring plugins, where 3 means unknown.
+#: The exit codes that monitoring plugins such as Nagios's use: 1 for a warning, 2 for an error, 3 if unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}
 EXIT_UNKNOWN = 3
 
@@ -97,7 +97,7 @@ class Command(ExitCodeCommand, ShardedCommand):
         )
         others = other_databases(options["database"])
         results = run_all_checks(known=_known_job_names(), limits=limits, using=using, others=others)
-        # Check the bridge only once: its checks cover all databases.
+        # Run the RabbitMQ and outbox checks only for the first shard, because they cover all databases.
         if not options["shards"] or using == resolve_shard_aliases(options["shards"])[0]:
             results += run_bridge_checks(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
@@ -108,7 +108,8 @@ class Command(ExitCodeCommand, ShardedCommand):
     def _print_results(self, results: list[CheckResult], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}
         for result in results:
-            # An unavailable check has a remedy only if a privilege is missing.
+            # Show notes and results with a remedy by default. So an unavailable check is shown only if the
+            # user can fix it by granting a privilege.
             is_remark = result.severity is Severity.NOTE or bool(result.remedy)
             if result.severity in styles or verbosity > (0 if is_remark else 1):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()

@@ -43,30 +43,30 @@ class Command(EscapingCommand):
             discover()
         except ImportError as error:
             raise CommandError(str(error)) from error
-        code = manifest.build_manifest()
+        current = manifest.build_manifest()
         if options["write"] is not None:
-            self._write(code, options["write"])
+            self._write(current, options["write"])
         elif options["check"] is not None:
-            self._check(code, options["check"])
+            self._check(current, options["check"])
         else:
-            self.stdout.write(manifest.dumps(code, only_ascii=not self.prints_utf8), ending="")
+            self.stdout.write(manifest.dumps(current, only_ascii=not self.prints_utf8), ending="")
 
-    def _write(self, code: Manifest, file: Path) -> None:
+    def _write(self, current: Manifest, file: Path) -> None:
         try:
-            file.write_text(manifest.dumps(code), encoding="utf-8", newline="\n")
+            file.write_text(manifest.dumps(current), encoding="utf-8", newline="\n")
         except OSError as error:
             raise CommandError(f"{file} cannot be written: {error.strerror}.") from error
-        self.stdout.write(f"Wrote {file}: {_format_job_count(code)}.")
+        self.stdout.write(f"Wrote {file}: {_format_job_count(current)}.")
 
-    def _check(self, code: Manifest, file: Path) -> None:
+    def _check(self, current: Manifest, file: Path) -> None:
         committed = _read_manifest(file)
-        if manifest.is_up_to_date(committed, code):
-            self.stdout.write(f"{file} is up to date: {_format_job_count(code)}.")
+        if manifest.is_up_to_date(committed, current):
+            self.stdout.write(f"{file} is up to date: {_format_job_count(current)}.")
             return
-        breaches = manifest.find_breaking_changes(committed, code)
-        for line in breaches:
+        breaking_changes = manifest.find_breaking_changes(committed, current)
+        for line in breaking_changes:
             self.stderr.write(line)
-        if breaches:
+        if breaking_changes:
             raise CommandError(
                 f"{file} lists jobs that this code breaks. "
                 f"If no stored job is affected, run: {_WRITE_COMMAND} {file}"
@@ -91,5 +91,5 @@ def _read_manifest(file: Path) -> Manifest:
         ) from error
 
 
-def _format_job_count(code: Manifest) -> str:
-    return f"{len(code)} job{'' if len(code) == 1 else 's'}"
+def _format_job_count(current: Manifest) -> str:
+    return f"{len(current)} job{'' if len(current) == 1 else 's'}"

@@ -18,11 +18,11 @@ from django_backwave.store.database import clock
 from django_backwave.store.maintenance import keep_option, retention
 from django_backwave.store.maintenance.retention import count_prunable, count_prunable_keys, prune_idle_keys
 
-SECONDS_PER_DAY = 24 * 3600.0  # seconds
+SECONDS_PER_DAY = 24 * 3600.0
 
 
 class Command(ShardedCommand):
-    """Deletes in batches, each in its own transaction."""
+    """Deletes old jobs and keys in batches, with one transaction per batch."""
 
     help = "Delete jobs that ended long ago, with their attempts. Workers do the same by themselves."
 
@@ -77,9 +77,10 @@ class Command(ShardedCommand):
             keys = count_prunable_keys(idle_for=idle_for, queues=queues, using=using)
             self._print_counts("Would delete", jobs, "Would forget", keys)
             return 0, {}
-        # Prune operations first, as they keep their jobs alive.
+        # Prune the ``Operation`` rows of prepared enqueues first, because they keep their jobs from pruning.
         _prune_in_batches(retention.prune_operations, using=using)
-        now = clock.read(using)  # one timestamp for all batches, or they would delete more than is recorded
+        # Use one timestamp for all batches, so that they delete exactly up to the cutoff recorded below.
+        now = clock.read(using)
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
             retention.record_early_prune(min(given) * SECONDS_PER_DAY, queues=queues, using=using, now=now)
         total = _prune_in_batches(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
@@ -95,9 +96,9 @@ class Command(ShardedCommand):
         self._print_counts("Deleted", total, "Forgot", keys)
         return 0, {}
 
-    def _print_counts(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:
-        line = f"{deleted} {format_count(jobs, 'job')}."
-        self.stdout.write(f"{line} {forgot} {format_count(keys, 'key')}." if keys else line)
+    def _print_counts(self, jobs_verb: str, jobs: int, keys_verb: str, keys: int) -> None:
+        line = f"{jobs_verb} {format_count(jobs, 'job')}."
+        self.stdout.write(f"{line} {keys_verb} {format_count(keys, 'key')}." if keys else line)
 
 
 def _prune_in_batches(prune: Callable[..., int], **options: Any) -> int:

@@ -27,10 +27,11 @@ from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store.reads.pauses import MAX_NAMED
 from django_backwave.store.reads.queues import MAX_COUNT
 
-#: A bound that no count reaches.
+#: A row limit so high that counting never stops early.
 UNBOUNDED = 10**15
 
-#: The rules that warn without any option. The tables already show dead letters and the lack of workers.
+#: The rules whose findings are printed as warnings even if no threshold option is given. The rules for dead
+#: letters and for having no worker are left out, because the printed tables already show both.
 _WARNING_RULES = [name for name in rules.MONITORED_RULES if name not in ("given-up", "no-worker")]
 
 
@@ -105,10 +106,10 @@ class Command(ExitCodeCommand, ShardedCommand):
         """Read one database's status, and compare it with the thresholds."""
         thresholds, bounds = rules.thresholds_from_options(options), _bounds_from_options(options)
         metrics = Metrics(require_usable_database(options["database"]), bounds, is_main=True)
-        found, (beyond, others) = collect_status(metrics), _find_problems_and_warnings(metrics, thresholds)
-        problems, warnings = _concern_texts(beyond, others)
-        # The table counts dead letters without a warning, so always name one of them in the hint.
-        why_hints = [(metrics, partial(_why_hint_with_dead_letters, metrics, [*beyond, *others]))]
+        found, (exceeded, others) = collect_status(metrics), _find_problems_and_warnings(metrics, thresholds)
+        problems, warnings = _concern_texts(exceeded, others)
+        # Dead letters cause no warning, so the ``backwave_why`` hint adds an example of them separately.
+        why_hints = [(metrics, partial(_why_hint_with_dead_letters, metrics, [*exceeded, *others]))]
         for using in other_databases(options["database"]):
             other, unreachable = Metrics(using, bounds), ["The database does not answer."]
             verdicts = other.read(partial(_find_problems_and_warnings, other, thresholds))
@@ -119,7 +120,7 @@ class Command(ExitCodeCommand, ShardedCommand):
                 other_texts = (unreachable, []) if thresholds else ([], unreachable)
             for collected, texts in zip((problems, warnings), other_texts or (), strict=False):
                 collected += (f"{using}: {text}" for text in texts)
-        if options["shards"]:  # problems go to standard error, which lacks the shard's heading
+        if options["shards"]:  # name the shard in each problem, because its heading goes only to stdout
             problems = [f"{metrics.using}: {text}" for text in problems]
         if not options["json"]:
             self._print_shard_notice(options["database"])
@@ -128,15 +129,15 @@ class Command(ExitCodeCommand, ShardedCommand):
                 self.stdout.write(text)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
-    def _print_shard_notice(self, given: str | None) -> None:
-        if conf.shards() and not given:
+    def _print_shard_notice(self, database_option: str | None) -> None:
+        if conf.shards() and not database_option:
             self.stdout.write(f"The tables are of {conf.jobs_database()!r}; --shard all shows every shard.")
 
-    def _print_status(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
-        rows = [[_format_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]
-        empty = "No jobs." if found["dead_counted"] else "No unfinished jobs."
+    def _print_status(self, status: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
+        rows = [[_format_cell(queue, column) for column in _COLUMNS] for queue in status["queues"]]
+        empty = "No jobs." if status["dead_counted"] else "No unfinished jobs."
         self.stdout.write(_format_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
-        if not found["dead_counted"]:
+        if not status["dead_counted"]:
             self.stdout.write(
                 f"More than {MAX_COUNT:,} jobs are dead letters. Use --exact to count them by queue."
             )
@@ -148,16 +149,16 @@ class Command(ExitCodeCommand, ShardedCommand):
                 str(worker["concurrency"]),
                 f"{worker['seen_ago']:.0f} s ago",
             ]
-            for worker in found["workers"]
+            for worker in status["workers"]
         ]
         self.stdout.write(
             _format_table(["worker", "queues", "concurrency", "seen"], rows, build_reason("no-worker").text)
         )
         parts = (
-            _consumer_table(found["consumers"]),
-            _lane_table(found["lanes"]),
-            "\n".join(_message_lines(found["messages"])),
-            _schedule_table(found["schedules"]),
+            _consumer_table(status["consumers"]),
+            _lane_table(status["lanes"]),
+            "\n".join(_message_lines(status["messages"])),
+            _schedule_table(status["schedules"]),
         )
         for part in filter(None, parts):
             self.stdout.write(f"\n{part}")
@@ -168,7 +169,11 @@ class Command(ExitCodeCommand, ShardedCommand):
 
 
 def _bounds_from_options(options: dict[str, Any]) -> ReadBounds:
-    """Return the bounds for counting. No bound may hide an alarm, and JSON has a count for every queue."""
+    """Return the maximum number of rows that each count may read.
+
+    A limit is raised or removed where stopping early could hide an exceeded threshold. For ``--json``, dead
+    letters are counted without a limit, so that every queue gets a number.
+    """
     most = UNBOUNDED if options["exact"] else max(MAX_COUNT, (options["max_due"] or 0) + 1)
     dead = UNBOUNDED if options["json"] or options["max_dead"] is not None else most
     names = UNBOUNDED if options["require_served"] or options["exact"] else MAX_COUNT
@@ -178,7 +183,10 @@ def _bounds_from_options(options: dict[str, Any]) -> ReadBounds:
 def _find_problems_and_warnings(
     metrics: Metrics, thresholds: rules.Thresholds
 ) -> tuple[list[Concern], list[Concern]]:
-    """Return the concerns that exceed a threshold, and the warnings. Paused and later jobs count too."""
+    """Return two lists: the concerns that exceed a threshold, and the other concerns that deserve a warning.
+
+    Jobs that are paused or due later also count towards the thresholds here.
+    """
     found = list(
         rules.find_concerns(
             metrics, dict.fromkeys([*rules.rules_with_threshold(thresholds), *_WARNING_RULES])
@@ -198,19 +206,19 @@ def _why_hint_with_dead_letters(metrics: Metrics, shown: list[Concern]) -> str:
     return "\n".join([*(each.text for each in dead), why_command_hint([*shown, *dead])])
 
 
-def _concern_texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], list[str]]:
-    return _deduplicate(each.problem for each in problems), _deduplicate(each.text for each in others)
+def _concern_texts(problems: list[Concern], warnings: list[Concern]) -> tuple[list[str], list[str]]:
+    return _deduplicate(each.problem for each in problems), _deduplicate(each.text for each in warnings)
 
 
 def _is_warning(concern: Concern) -> bool:
-    """Whether to warn of a concern. The status warns of a pause or a missing worker without any delay."""
+    """Whether to print a concern as a warning. Pauses and missing workers qualify however recent they are."""
     return concern.rule in _WARNING_RULES and (
         concern.word == "unserved" or rules.needs_attention(concern, {"max_paused": rules.ALWAYS_EXCEEDED})
     )
 
 
 def _keep_oldest_late_job(concerns: list[Concern]) -> list[Concern]:
-    """Drop the concern about a queue's oldest job if the queue has an even older paused job."""
+    """Keep one "late" concern per queue: the one about its oldest job, even if that job is paused."""
     older = {each.queue for each in concerns if each.rule == "late" and each.excused}
     return [each for each in concerns if each.rule != "late" or each.excused or each.queue not in older]
 
@@ -219,18 +227,18 @@ def _deduplicate(texts: Iterator[str]) -> list[str]:
     return list(dict.fromkeys(texts))
 
 
-def _message_lines(found: dict[str, Any]) -> Iterator[str]:
-    if found["oldest_age"] is not None:
-        yield f"The oldest unsent message has waited for {format_duration(found['oldest_age'])}."
-    if count := found["in_sequences"]:
+def _message_lines(messages: dict[str, Any]) -> Iterator[str]:
+    if messages["oldest_age"] is not None:
+        yield f"The oldest unsent message has waited for {format_duration(messages['oldest_age'])}."
+    if count := messages["in_sequences"]:
         yield f"Messages in sequences: {count:,}{'+' * (count >= MAX_COUNT)}."
-    if found["link_away_for"] is not None:
-        yield build_reason("link-away", seconds=found["link_away_for"]).text
-    yield from (stuck_reason(StuckSequence(**each)).text for each in found["stuck"])
-    for name, errors in found["dead_lettered"].items():
+    if messages["link_away_for"] is not None:
+        yield build_reason("link-away", seconds=messages["link_away_for"]).text
+    yield from (stuck_reason(StuckSequence(**each)).text for each in messages["stuck"])
+    for name, errors in messages["dead_lettered"].items():
         counts = ", ".join(f"{count:,} {quote_if_unprintable(error)}" for error, count in errors.items())
         yield f"Dead-lettered of {quote_if_unprintable(name)}: {counts}."
-    for queue, copies in found["copies"].items():
+    for queue, copies in messages["copies"].items():
         total, different = sum(copies.values()), copies[DIFFERENT]
         yield (
             f"Duplicates skipped in {quote_if_unprintable(queue)}: {total:,}, "
@@ -304,9 +312,9 @@ def _format_cell(queue: dict[str, Any], column: str) -> str:
     return quote_if_unprintable(str(value))
 
 
-def _format_table(head: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> str:
+def _format_table(headings: Sequence[str], rows: Sequence[Sequence[str]], empty_text: str) -> str:
     if not rows:
-        return empty
-    widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in (head, *rows))
+        return empty_text
+    widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
+    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in (headings, *rows))
     return "\n".join(lines)

@@ -40,7 +40,8 @@ class Command(ExitCodeCommand):
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         except (DatabaseError, ConnectionDoesNotExist):
-            # This gives a clearer error. Called earlier, it would wait for a locked table.
+            # Raise a clearer error if the database is unusable. This check runs only after a failure,
+            # because it would block on a locked table.
             require_usable_database(using)
             raise
         self.stdout.write(_json(answer) if options["json"] else _text(answer))

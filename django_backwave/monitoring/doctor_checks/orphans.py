@@ -1,4 +1,4 @@
-"""Checks for orphaned rows, left when an older release that doesn't know their table prunes their jobs."""
+"""Checks for events and logs whose job is gone. Older releases prune jobs without deleting those rows."""
 
 from collections.abc import Iterator
 

@@ -28,15 +28,15 @@ class CheckResult:
 class CheckLimits:
     """How many rows the checks read, and the thresholds at which they report. Durations are in seconds."""
 
-    rows: int = 1000  # sampled jobs per state
-    timeout: float = 5.0  # per statement
-    dead: int = 0  # dead letters per queue
+    rows: int = 1000  # the number of jobs that are sampled in each state
+    timeout: float = 5.0  # the timeout of each SQL statement
+    dead: int = 0  # the number of dead letters that a queue may have without a warning
     due_age: float | None = None  # for this and the next two fields, None means the setting THRESHOLDS
     pause_age: float | None = None
-    running: float | None = None  # run time of a job without a timeout or progress
-    silent_age: float = 3600.0  # a worker that died longer ago is not reported
+    running: float | None = None  # how long a job without a timeout may run without reporting progress
+    silent_age: float = 3600.0  # a worker that died longer ago than this is not reported
     transaction_age: float = 600.0
-    history_length: int = 1_000_000  # InnoDB's undo records
+    history_length: int = 1_000_000  # the number of unpurged undo records that InnoDB may have
     dead_rows: int = 10_000
     dead_share: float = 0.5
     clock: float = 5.0
@@ -51,7 +51,7 @@ class Unavailable(Exception):
         self.remedy = remedy
 
 
-def format_count(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
+def format_count(number: int, singular: str, plural: str = "", *, most: int | None = None) -> str:
     """Format a count, as in ``1 job`` or ``3 jobs``. Above ``most`` it gives ``at least 1,000 jobs``."""
-    word = one if number == 1 else many or f"{one}s"
+    word = singular if number == 1 else plural or f"{singular}s"
     return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"

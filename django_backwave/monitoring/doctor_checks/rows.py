@@ -1,11 +1,11 @@
 """Checks the invariants of single jobs: state, lease, and a consistent history (G3, G4, G5, G6, G8).
 
-Add a rule only if no sequence of the store's operations can break it. For example, ``failures`` has no lower
-bound, because a requeue resets it without a trace.
+Add a rule only if the package's own operations can never violate it. For example, no rule requires a minimum
+value of ``failures``, because a requeue resets that column and leaves no record of it.
 
-The checks hold no snapshot across statements, because that would slow down claims. A job's history is always
-written together with a change of its row. So a suspect row is read again after its history, and is reported
-only if it hasn't changed.
+The checks use no transaction snapshot, because a long snapshot would slow down claims. So a job may change
+between the read of its row and the read of its attempts. A job's row changes whenever its attempts do, so
+a row that looks wrong is read again, and is reported only if it hasn't changed.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -34,7 +34,7 @@ MAX_QUEUE_PRIORITY_PAIRS = 900
 
 
 class JobRow(NamedTuple):
-    """The columns of a job that the rules need."""
+    """The columns of a job that the doctor's row checks need."""
 
     pk: UUID
     name: str
@@ -51,7 +51,7 @@ class JobRow(NamedTuple):
 
     @property
     def history_version(self) -> tuple[int, int, int]:
-        """Values that change whenever the job's history does."""
+        """The columns that change whenever an attempt starts or ends. They reveal concurrent changes."""
         return self.state, self.attempt, self.failures
 
 
@@ -75,11 +75,11 @@ class AttemptSummary:
 
 def sample_ready_rows(limits: CheckLimits, *, using: str) -> list[JobRow]:
     """Return the first ready jobs of each queue and priority, in the order in which they come due."""
-    tracks = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
-    share = max(1, limits.rows // max(1, len(tracks)))
+    queue_priorities = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
+    share = max(1, limits.rows // max(1, len(queue_priorities)))
     ready = Job.objects.using(using).filter(state=JobState.READY.value)
     found: list[JobRow] = []
-    for queue, priority in tracks:
+    for queue, priority in queue_priorities:
         found += _read_rows(
             ready.filter(queue=queue, priority=priority).order_by(timestamp_order("due_at"), "pk")[:share]
         )
@@ -94,7 +94,8 @@ def sample_running_rows(limits: CheckLimits, *, using: str) -> list[JobRow]:
 def sample_finished_rows(state: JobState, limits: CheckLimits, *, using: str) -> list[JobRow]:
     """Return the jobs of a terminal state that have no finish time, and then those that ended last."""
     jobs = Job.objects.using(using).filter(state=state.value)
-    # The ORDER BY forces the index. Ready jobs have no finish time either, and would mislead the planner.
+    # The ORDER BY makes the database use the index on finished jobs. Without it, the planner would expect
+    # many matches and scan the table, because ready jobs have no finish time either.
     undated = _read_rows(
         jobs.filter(finished_at=None).order_by(timestamp_order("finished_at"))[: limits.rows]
     )
@@ -153,14 +154,14 @@ _ROW_RULES: tuple[tuple[str, str, str, Callable[[JobRow], bool]], ...] = (
     ),
 )
 
-#: The ids of these checks.
+#: The check ids of ``_ROW_RULES``.
 ROW_CHECKS = tuple(check for check, *_ in _ROW_RULES)
 
 
 def check_rows(rows: list[JobRow]) -> Iterator[CheckResult]:
     """Check each row against the rules that need no history."""
-    for check, what, remedy, broken in _ROW_RULES:
-        yield from _report_violations(check, what, remedy, [row for row in rows if broken(row)])
+    for check, description, remedy, broken in _ROW_RULES:
+        yield from _report_violations(check, description, remedy, [row for row in rows if broken(row)])
 
 
 # Rules that compare the job's row with its attempts.
@@ -187,7 +188,7 @@ _HISTORY_RULES: tuple[tuple[str, str, str, Callable[[JobRow, AttemptSummary], bo
     ),
 )
 
-#: The ids of these checks.
+#: The check ids of ``_HISTORY_RULES``.
 HISTORY_CHECKS = tuple(check for check, *_ in _HISTORY_RULES)
 
 _FAILURE_OUTCOMES = {outcome.value for outcome in FAILURES}
@@ -211,8 +212,8 @@ def check_history(rows: list[JobRow], *, using: str) -> Iterator[CheckResult]:
         unchanged = _find_unchanged_ids({row for found in suspects.values() for row in found}, using)
         for check, found in suspects.items():
             broken[check] += [row for row in found if row.pk in unchanged]
-    for check, what, remedy, _ in _HISTORY_RULES:
-        yield from _report_violations(check, what, remedy, broken[check])
+    for check, description, remedy, _ in _HISTORY_RULES:
+        yield from _report_violations(check, description, remedy, broken[check])
 
 
 def _find_suspect_rows(rows: tuple[JobRow, ...], using: str) -> dict[str, list[JobRow]]:
@@ -260,12 +261,14 @@ def _find_unchanged_ids(suspects: set[JobRow], using: str) -> set[UUID]:
     }
 
 
-def _report_violations(check: str, what: str, remedy: str, rows: list[JobRow]) -> Iterator[CheckResult]:
+def _report_violations(
+    check: str, description: str, remedy: str, rows: list[JobRow]
+) -> Iterator[CheckResult]:
     if rows:
         yield CheckResult(
             check=check,
             severity=Severity.ERROR,
-            text=f"{format_count(len(rows), 'job')} {what}: {_format_ids(rows)}.",
+            text=f"{format_count(len(rows), 'job')} {description}: {_format_ids(rows)}.",
             remedy=remedy,
         )
 

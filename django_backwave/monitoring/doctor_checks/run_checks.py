@@ -24,7 +24,7 @@ from django_backwave.monitoring.doctor_checks.results import CheckLimits, CheckR
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
 
-#: SQLite has no statement timeout, so this many steps of its virtual machine count as one second.
+#: Converts a timeout to a number of SQLite's virtual machine steps, because SQLite has no statement timeout.
 SQLITE_STEPS_PER_SECOND = 20_000_000
 
 
@@ -36,7 +36,7 @@ class CheckGroup(NamedTuple):
 
 
 def all_check_groups(
-    known: Collection[str] | None,
+    known_names: Collection[str] | None,
     rule_groups: Iterable[CheckGroup],
     limits: CheckLimits,
     using: str,
@@ -61,7 +61,7 @@ def all_check_groups(
         finished = [rows.sample_finished_rows(state, limits, using=using) for state in sorted(TERMINAL)]
         return running() + ready() + [row for each in finished for row in each]
 
-    # First, because a lock may be the cause of everything that the other checks find.
+    # Check for open transactions first, because a held lock may cause everything that the other checks find.
     yield CheckGroup(
         ("open-transactions",), partial(server.check_open_transactions, limits, using=using, now=now)
     )
@@ -77,7 +77,7 @@ def all_check_groups(
     yield CheckGroup(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
     yield CheckGroup(
         ("unknown-names",),
-        lambda: workers.check_unknown_names(running() + ready(), known, using=using, now=now),
+        lambda: workers.check_unknown_names(running() + ready(), known_names, using=using, now=now),
     )
     yield CheckGroup(("silent-workers",), partial(workers.check_silent_workers, limits, using=using, now=now))
     yield CheckGroup(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
@@ -147,7 +147,7 @@ def _statement_timeout(using: str, seconds: float) -> Iterator[None]:
     if connection.in_atomic_block:
         yield
     elif connection.vendor == "sqlite":
-        # Django's introspection opens a transaction, which waits for the write lock.
+        # Also limit the wait for SQLite's write lock, because Django's introspection opens a transaction.
         with time_limit(seconds, using), _sqlite_step_limit(connection, seconds):
             yield
     else:

@@ -22,15 +22,16 @@ from django_backwave.store.database.open_transactions import needs_commit
 
 _STATS_ROLE_REMEDY = "The check needs the role pg_read_all_stats."
 
-#: Seconds that may pass before autovacuum processes the table.
+#: The seconds that autovacuum may need to get to the jobs' table. Younger dead rows are not reported.
 _AUTOVACUUM_DELAY_SECONDS = 300.0
 
-#: The number of dead rows that one job usually leaves at most.
+#: The most dead row versions that PostgreSQL usually has after one job's updates.
 _DEAD_ROWS_PER_JOB = 4
 
 _DEAD_ROWS_SQL = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
-# Prepared transactions have no session. An unprivileged user can't see the times of other users' sessions.
+# Returns the age of the oldest open transaction, and the number of sessions that this user may not inspect.
+# Prepared transactions are read separately, because they belong to no session.
 _POSTGRES_TRANSACTIONS_SQL = """
     SELECT extract(epoch FROM clock_timestamp() - min(began))::float8, count(*) FILTER (WHERE hidden)
       FROM (SELECT xact_start AS began, xact_start IS NULL AND state IS NULL AS hidden
@@ -41,7 +42,8 @@ _POSTGRES_TRANSACTIONS_SQL = """
             SELECT prepared, false FROM pg_prepared_xacts WHERE database = current_database()) open
 """
 
-# ``trx_started`` is in the server's time zone, regardless of this session's time zone.
+# Returns the age of the oldest open transaction. The current time is converted to the server's time zone,
+# because ``trx_started`` is in that zone, whatever this session's time zone is.
 _INNODB_TRANSACTIONS_SQL = """
     SELECT max(timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')))
       FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> connection_id()
@@ -51,7 +53,8 @@ _INNODB_HISTORY_SQL = (
 )
 _MARIADB_HISTORY_SQL = "SHOW GLOBAL STATUS LIKE 'Innodb_history_list_length'"
 
-# Backups and logical subscribers stream too, but are never promoted. An unprivileged user sees no state.
+# Returns the number of asynchronous standbys, and the number whose state this user may not see.
+# Backups and logical subscribers are excluded: they also replicate, but are never promoted in a failover.
 _STANDBYS_SQL = """
     SELECT count(*) FILTER (WHERE sync_state IN ('async', 'potential') AND state <> 'backup'),
            count(*) FILTER (WHERE sync_state IS NULL)
@@ -91,8 +94,8 @@ def _are_dead_rows_recent(dead: int, using: str) -> bool:
         clock.add_seconds(clock.read(using), -_AUTOVACUUM_DELAY_SECONDS),
         dead // _DEAD_ROWS_PER_JOB,
     )
-    lately = Job.objects.using(using).filter(state=JobState.SUCCEEDED.value, finished_at__gt=since)
-    return lately[needed:].exists()
+    recent_jobs = Job.objects.using(using).filter(state=JobState.SUCCEEDED.value, finished_at__gt=since)
+    return recent_jobs[needed:].exists()
 
 
 def _check_undo_history(limits: CheckLimits, using: str) -> Iterator[CheckResult]:
@@ -148,19 +151,22 @@ def check_clock(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
     """Report a host whose clock differs from the database's."""
     if connections[using].vendor == "sqlite":
         raise Unavailable("SQLite has no clock but this host's")
-    off = clock.host_clock_skew(using)
-    side = "ahead of" if off > 0 else "behind"
-    if abs(off) > limits.clock:
+    skew = clock.host_clock_skew(using)
+    side = "ahead of" if skew > 0 else "behind"
+    if abs(skew) > limits.clock:
         yield CheckResult(
             check="clock",
             severity=Severity.WARNING,
-            text=f"This host's clock is {abs(off):,.1f} s {side} the database's.",
+            text=f"This host's clock is {abs(skew):,.1f} s {side} the database's.",
             remedy="Synchronise both with NTP: the database's clock decides when a job is due.",
         )
 
 
 def check_notify_queue(limits: CheckLimits, *, using: str) -> Iterator[CheckResult]:
-    """Report a NOTIFY queue that is filling up. Querying its size also frees what all listeners have read."""
+    """Report a PostgreSQL NOTIFY queue that is filling up.
+
+    As a side effect, the query makes PostgreSQL free the notifications that all listeners have read.
+    """
     if connections[using].vendor != "postgresql" or not notify.is_enabled():
         return
     share = notify.queue_usage(using)

@@ -1,4 +1,4 @@
-"""The check for steps that the code no longer declares."""
+"""Checks for unfinished jobs that have recorded a step which their handler no longer declares."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -21,16 +21,16 @@ def check_undeclared_steps(
     declared: Mapping[str, Collection[str]], limits: CheckLimits, *, using: str
 ) -> Iterator[CheckResult]:
     """Report the unfinished jobs that have recorded a step which their handler no longer declares."""
-    found, most, is_cut = defaultdict[str, set[UUID]](set), limits.rows * ROWS_MULTIPLIER, False
+    found, most, is_truncated = defaultdict[str, set[UUID]](set), limits.rows * ROWS_MULTIPLIER, False
     for state in sorted(UNFINISHED):
-        begun = Job.objects.using(using).filter(state=state, attempt__gt=0)
-        names = dict(begun.values_list("pk", "name")[:most])
-        is_cut |= len(names) == most
+        started = Job.objects.using(using).filter(state=state, attempt__gt=0)
+        names = dict(started.values_list("pk", "name")[:most])
+        is_truncated |= len(names) == most
         for batch in batched((pk for pk, name in names.items() if name in declared), 500):
             marks = steps.step_marks(batch, using)
             for job_id, name in marks.values_list("job_id", "name"):
-                if (word := base_name_of(name.removeprefix(PREFIX))) not in declared[names[job_id]]:
-                    found[f"{word!r} of {names[job_id]}"].add(job_id)
+                if (step_name := base_name_of(name.removeprefix(PREFIX))) not in declared[names[job_id]]:
+                    found[f"{step_name!r} of {names[job_id]}"].add(job_id)
     if found:
         words = [
             f"{what} ({format_count(len(ids), 'job')}, such as {min(ids)})"
@@ -44,6 +44,6 @@ def check_undeclared_steps(
             remedy="Leave each name in steps= until those jobs have ended. Otherwise they are held back when "
             "they wake; without any steps= they start from the top.",
         )
-    elif is_cut and any(declared.values()):
+    elif is_truncated and any(declared.values()):
         text = f"Only {most:,} unfinished jobs of a state were checked."
         yield CheckResult(check="undeclared-steps", severity=Severity.NOTE, text=text, remedy="Raise --rows.")

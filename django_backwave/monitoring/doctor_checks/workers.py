@@ -23,13 +23,13 @@ MAX_SILENT_WORKERS = 100
 
 
 def check_unknown_names(
-    rows: list[JobRow], known: Collection[str] | None, *, using: str, now: datetime | None
+    rows: list[JobRow], known_names: Collection[str] | None, *, using: str, now: datetime | None
 ) -> Iterator[CheckResult]:
     """Report jobs, ready or running, whose names neither this code nor a live worker knows."""
-    if known is None:
+    if known_names is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
     workers = lookups.live_workers(using=using, now=now)
-    served = {*known, *(name for worker in workers for name in worker.names)}
+    served = {*known_names, *(name for worker in workers for name in worker.names)}
     unknown = Counter(row.name for row in rows if row.name not in served)
     if unknown:
         names = [f"{name} ({count:,})" for name, count in unknown.most_common()]
@@ -46,8 +46,8 @@ def check_unknown_names(
 def check_silent_workers(limits: CheckLimits, *, using: str, now: datetime | None) -> Iterator[CheckResult]:
     """Report workers that recently stopped reporting without a clean exit."""
     at = clock.read(using, now)
-    lately = (clock.add_seconds(at, -limits.silent_age), clock.add_seconds(at, -MAX_SILENCE_SECONDS))
-    rows = Worker.objects.using(using).filter(seen_at__range=lately).order_by("-seen_at")
+    seen_range = (clock.add_seconds(at, -limits.silent_age), clock.add_seconds(at, -MAX_SILENCE_SECONDS))
+    rows = Worker.objects.using(using).filter(seen_at__range=seen_range).order_by("-seen_at")
     names = list(rows.values_list("name", flat=True)[: MAX_SILENT_WORKERS + 1])
     if names:
         yield CheckResult(

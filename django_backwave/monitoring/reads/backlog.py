@@ -22,7 +22,7 @@ from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
-#: The maximum number of statements that ``sample_names`` runs.
+#: The maximum number of statements that ``sample_job_names`` runs.
 MAX_SAMPLE_STATEMENTS = 50
 
 
@@ -30,7 +30,7 @@ class Backlog(NamedTuple):
     """The counts of a queue's waiting jobs.
 
     Ready jobs are either ``due`` or ``later``, and ``soon`` are the later ones that are due within an hour.
-    ``limited`` jobs wait in a lane. ``after`` jobs wait for other jobs, and ``held`` are those among them
+    ``limited`` jobs wait under a limit. ``after`` jobs wait for other jobs, and ``held`` are those among them
     that wait for a failed job.
     """
 
@@ -54,13 +54,13 @@ class QueueCounts(NamedTuple):
 
 
 def count_by_queue(jobs: Readable[Job], most: int) -> QueueCounts:
-    """Count the first ``most`` jobs per queue, with a GROUP BY in the database."""
+    """Return the number of jobs in each queue, counting only the first ``most`` of ``jobs``."""
     counts = Counter[str](dict(_count_grouped(jobs, ["queue"], most + 1)))
     return QueueCounts(counts, counts.total() > most)
 
 
 def _count_grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
-    """Return the values of these columns among the first jobs, each with its count, ordered by queue."""
+    """Group the first ``most`` jobs by ``columns``. Return each group's values and count, sorted by queue."""
     first, listed = jobs.values(*columns)[:most], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
     with connections[jobs.db].cursor() as cursor:
@@ -71,7 +71,10 @@ def _count_grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[A
 
 
 def read_queue_heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
-    """Map each queue with ready jobs to the seconds since its first job came due, and to its priorities."""
+    """Return, for each queue with ready jobs, the seconds since its oldest job came due, and its priorities.
+
+    The seconds are negative if no job of the queue is due yet.
+    """
     if not is_postgres(using):
         return read_optimistically(partial(_read_heads_by_group, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
@@ -82,7 +85,10 @@ def read_queue_heads(at: datetime, *, using: str) -> dict[str, tuple[float, list
 
 
 def _read_heads_by_group(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
-    """Read the heads with one GROUP BY. MySQL skips through the index for it; SQLite reads only the index."""
+    """Return each queue's oldest due age and its priorities, using one GROUP BY.
+
+    This is fast on MySQL, which uses a loose index scan, and on SQLite, which reads only the index.
+    """
     found: dict[str, tuple[float, list[int]]] = {}
     for queue, priority, first in jobs.values_list("queue", "priority").annotate(Min("due_at")):
         require_readable(isinstance(queue, str) and isinstance(priority, int))
@@ -99,7 +105,7 @@ def count_ready_jobs(
     table = connection.ops.quote_name(Job._meta.db_table)
     bounds = {"<= %(at)s": most_due, "> %(at)s": most_later, "> %(at)s AND due_at <= %(soon)s": most_later}
 
-    def count(due: str, most: int) -> str:
+    def count_sql(due: str, most: int) -> str:
         ranges = " UNION ALL ".join(
             f"""SELECT 1 AS one FROM (
                 SELECT due_at FROM {table}
@@ -112,7 +118,7 @@ def count_ready_jobs(
     stored = partial(InstantField().get_db_prep_value, connection=connection)
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT {', '.join(count(*each) for each in bounds.items())}",
+            f"SELECT {', '.join(count_sql(*each) for each in bounds.items())}",
             {"queue": queue, "at": stored(at), "soon": stored(clock.add_seconds(at, 3600))},
         )
         found = zip(cursor.fetchone(), bounds.values(), strict=True)
@@ -120,12 +126,14 @@ def count_ready_jobs(
 
 
 def sample_names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
-    """Yield (queue, name) for the first ``size`` jobs of each queue. ``jobs`` must be in index order."""
+    """Yield (queue, job name) for the first ``size`` jobs of each queue. ``jobs`` must be sorted by queue."""
     rest = jobs
     for _ in range(MAX_SAMPLE_STATEMENTS):
         rows = _count_grouped(rest, ["queue", "name"], size)
         yield from ((queue, name) for queue, name, _ in rows)
         if sum(count for *_, count in rows) < size:
             return
-        last = rows[-1][0]  # a queue that got only part of this sample is read again in the next one
+        # The limit may have cut off the last queue's jobs. Read that queue again in the next statement,
+        # unless it filled this statement alone.
+        last = rows[-1][0]
         rest = jobs.filter(queue__gt=last) if rows[0][0] == last else jobs.filter(queue__gte=last)

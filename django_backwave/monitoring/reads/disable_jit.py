@@ -1,4 +1,4 @@
-"""Turns off PostgreSQL's JIT for a bounded read. Compiling can take twenty times as long as the read."""
+"""Turns off PostgreSQL's JIT for short queries, where compiling can take twenty times as long as running."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,14 +12,15 @@ from django_backwave.store.database.locking import is_postgres
 def without_jit(using: str) -> Iterator[None]:
     """Turn off JIT compilation for the reads in the block. Any write in the block is rolled back.
 
-    The planner charges a subquery to every row, also where a CASE skips it. In a union of many index ranges
-    the estimate then passes ``jit_above_cost``, and each range is compiled separately.
+    PostgreSQL's planner estimates a subquery's cost for every row, even if a CASE skips it for most rows.
+    In a UNION of many SELECTs the estimate then exceeds ``jit_above_cost``, and each SELECT is compiled.
     """
     if not is_postgres(using):
         yield
         return
     with transaction.atomic(using=using):
         with connections[using].cursor() as cursor:
-            cursor.execute("SET LOCAL jit = off")  # local, because the session may belong to a pooler
+            cursor.execute("SET LOCAL jit = off")  # LOCAL, as a pooler may share the session with others
         yield
-        transaction.set_rollback(True, using=using)  # a released savepoint would keep the setting
+        # Roll back to undo SET LOCAL. Inside an outer transaction, it would otherwise outlast this block.
+        transaction.set_rollback(True, using=using)

@@ -1,4 +1,4 @@
-"""Distinguishes discarded jobs from other cancelled ones, without reading causes, which may be secret."""
+"""Finds out which cancelled jobs were discarded. It doesn't fetch their ``cause``, which may be sensitive."""
 
 from collections.abc import Collection
 from itertools import batched

@@ -20,7 +20,7 @@ MAX_COUNTED = 1_000
 #: The maximum number of jobs that are scanned for a user who may see only some jobs.
 MAX_SCANNED = 5_000
 
-#: Up to this many (queue, priority) pairs are read separately. With more, all are read as one range.
+#: Up to this many (queue, priority) pairs are counted one by one. With more, all ready jobs form one sample.
 MAX_QUEUE_PRIORITY_PAIRS = 60
 
 #: The number of newest rows that are searched for errors and tags.
@@ -31,7 +31,8 @@ def lane_condition(lane: str) -> Q:
     """Return the condition that a job is in a lane, ``limit/tenant``, or in any lane of a ``limit``."""
     if "/" in lane:
         return Q(lane=lane)
-    # "0" is the character after "/". Unlike LIKE, a range uses the index and is case-sensitive everywhere.
+    # Match the prefix "limit/" with a range, whose end is "limit0" because "0" is the character after "/".
+    # Unlike LIKE, a range uses the index and is case-sensitive on every database.
     return Q(lane__gte=lane_of(lane), lane__lt=f"{lane}0")
 
 
@@ -54,7 +55,7 @@ def count_in_state(state: JobState, limited_to: QuerySet[Job] | None, *, using: 
 
 
 def _jobs_in_index_order(state: JobState, using: str) -> QuerySet[Job]:
-    """Return a state's jobs in the order of its index. Unordered, PostgreSQL may read the whole table."""
+    """Return the jobs in a state, sorted so that the query uses an index instead of scanning the table."""
     jobs = Job.objects.using(using).filter(state=state.value)
     if state in PENDING:
         return jobs.order_by("queue")
@@ -74,5 +75,5 @@ def recent_errors(visible: QuerySet[Job]) -> set[str]:
 
 
 def has_tag(visible: QuerySet[Job], key: str, value: str) -> bool:
-    """Whether one of the newest jobs with a tag is visible."""
+    """Whether ``visible`` contains one of the newest jobs that have this tag."""
     return visible.filter(pk__in=find_jobs_by_tag(key, value, limit=RECENT_ROWS, using=visible.db)).exists()

@@ -1,6 +1,6 @@
-"""Reads the due replacements that wait for an older job of their key.
+"""Reads the jobs that are due, but wait for the older job with the same unique key that they replace.
 
-The queries start from the older jobs, because millions of other children may wait in the same index.
+The queries start from the older jobs, because searching the waiting jobs could mean reading millions of rows.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +22,7 @@ from django_backwave.store.latches import queries
 
 
 class KeyWait(NamedTuple):
-    """A replacement, and the seconds for which it has been due behind the job ``older_id``."""
+    """A job that has been due for ``age`` seconds, but waits for ``older_id``, which has the same key."""
 
     job_id: UUID
     queue: str
@@ -36,8 +36,12 @@ class KeyWait(NamedTuple):
 
 
 def find_waits(running: Iterable[UUID], at: datetime, *, most_parents: int, using: str) -> list[KeyWait]:
-    """Return the waits behind these running jobs, and behind the oldest jobs that have children."""
-    # A job with children keeps its retries, so its replacement also waits between its attempts.
+    """Return the jobs that wait for an older job with the same key.
+
+    The older jobs that are examined are ``running``, and the ``most_parents`` oldest jobs with children.
+    """
+    # Jobs with children are examined even if they aren't running. Replacing such a job doesn't cancel its
+    # retries, so the newer job also has to wait between the older job's attempts.
     parents = Job.objects.using(using).filter(latching=BLOCKING).order_by("pk").values_list("pk", flat=True)
     older_ids = {*running, *parents[:most_parents]}
     return [
@@ -48,18 +52,21 @@ def find_waits(running: Iterable[UUID], at: datetime, *, most_parents: int, usin
 
 
 def waits_of_job(job_id: UUID, at: datetime, *, using: str) -> list[KeyWait]:
-    """Return the waits of one job."""
+    """Return this job's waits for older jobs with the same key."""
     return _waits_from_latches(_order_latches(using).filter(child_id=job_id), at, using)
 
 
 def _order_latches(using: str) -> QuerySet[Latch]:
-    """Return the latches that order two generations of a key. See ``store/latches/generation_order.py``."""
+    """Return the latches that make a job wait for an older job with the same key.
+
+    ``store/latches/generation_order.py`` writes these latches.
+    """
     return Latch.objects.using(using).filter(ended_as=BY_HAND, if_failed=ORDER)
 
 
-def _waits_from_latches(marks: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
+def _waits_from_latches(latches: QuerySet[Latch], at: datetime, using: str) -> list[KeyWait]:
     shut = queries.shut_latches(using).filter(child_id=OuterRef("child_id"), parent_id=OuterRef("parent_id"))
-    holding: Any = marks.alias(
+    holding: Any = latches.alias(
         shut=Subquery(shut.values("pk")[:1]),
         older_state=queries.job_column("parent_id"),
         state=queries.job_column("child_id"),
@@ -74,7 +81,8 @@ def _waits_from_latches(marks: QuerySet[Latch], at: datetime, using: str) -> lis
     for job_id, older_id, older_start in pairs:
         if job := jobs.get(job_id):
             since = to_utc(job.due_at)
-            # Each further "replace" resets due_at, so a busy key would never seem to have waited.
+            # Each enqueue that replaces the job resets its due_at, so a frequently enqueued key would never
+            # look late. Measure from the first enqueue instead, or from the older job's start if later.
             if job_id in undelayed and older_start is not None:
                 since = min(since, max(to_utc(job.enqueued_at), to_utc(older_start)))
             waits.append(KeyWait(job_id, job.queue, job.name, older_id, seconds_between(since, at)))

@@ -30,16 +30,17 @@ from django_backwave.store.reads import lookups
 MAX_PAGES_PER_LIMIT = 10
 MAX_PAGES_PER_QUEUE = 50
 
-#: The number of a lane's jobs that are searched for one whose name isn't paused.
+#: How many of a lane's first jobs are searched to find one whose job name isn't paused.
 MAX_JOBS_PAST_PAUSED = 200
 
 #: If there are too many lanes to list, the lanes of this many longest-running jobs are added to the sample.
 LONGEST_RUNNING_SAMPLE = 20
 
-#: Seconds for which an exhausted rate or a recently taken place still explains a wait.
+#: A limit counts as the cause of a wait if its rate was used up, or a job started, within this many seconds.
 RECENT_USE_SECONDS = 60.0
 
-#: A gate that opens within this many seconds, or opened this recently, says little about a long wait.
+#: The tolerance, in seconds, around the time at which a limit lets the next job start. A limit that opens
+#: sooner than this is not certain to cause a wait, and one that opened this recently may still do so.
 GATE_MARGIN_SECONDS = 2.0
 
 
@@ -55,9 +56,10 @@ class WaitCause(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneWait:
-    """The longest wait, in seconds, for one queue, limit and cause. ``gate`` may name a tenant.
+    """The longest wait under a limit, for one queue, limit and cause. ``gate`` is the limit with its tenant.
 
-    Full gates whose jobs are stalled get a separate wait. Otherwise a busy tenant would hide a hung one.
+    ``stands_still`` means that the limit is full and its running jobs make no progress. Such a wait is listed
+    separately, so that a longer wait of a busy tenant can't hide a tenant whose jobs hang.
     """
 
     queue: str
@@ -70,12 +72,12 @@ class LaneWait:
     stands_still: bool = False
 
     def full_limit_reason(self) -> Reason:
-        """Return the reason that describes this wait behind a full limit."""
+        """Return the ``Reason`` which says that the limit is full, and for how long jobs have waited."""
         return build_reason("limit-full/behind", queue=self.queue, limit=self.gate, seconds=self.age)
 
 
 def find_longest_waits(at: datetime, paused: Pauses, *, using: str) -> list[LaneWait]:
-    """Return the longest waits first. Paused jobs don't count."""
+    """Return the longest wait per queue, limit and cause, the longest first. Paused jobs are ignored."""
     stopped = cache(partial(_stopped_lanes, using))
     heads = [
         (queue, head)
@@ -118,13 +120,15 @@ def _longest_waits_of_heads(heads: list[tuple[str, LaneHead]], at: datetime, usi
     if not heads:
         return []
     gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
-    rooms = _free_places_by_limit(gate for by_limit in gates.values() for gate in by_limit.values() if gate)
+    free_places = _free_places_by_limit(
+        gate for by_limit in gates.values() for gate in by_limit.values() if gate
+    )
     free_slots = _free_slots({queue for queue, _ in heads}, at, using)
-    longest, movement = dict[tuple[str, str, WaitCause, bool], LaneWait](), StallDetector(at, using)
+    longest, stalls = dict[tuple[str, str, WaitCause, bool], LaneWait](), StallDetector(at, using)
     for queue, head in sorted(heads, key=lambda each: each[1].due_at):
         job_gates = [gate for gate in gates[head.lane, head.name].values() if gate]
         cause, gate = next(
-            _possible_causes(job_gates, rooms, free_slots.get(queue)), (WaitCause.WORKERS, None)
+            _possible_causes(job_gates, free_places, free_slots.get(queue)), (WaitCause.WORKERS, None)
         )
         name = gate.name if gate else head.lane.removesuffix("/")
         age = seconds_between(head.due_at, at)
@@ -138,25 +142,26 @@ def _longest_waits_of_heads(heads: list[tuple[str, LaneHead]], at: datetime, usi
             closed_until=gate.row.closed_until if gate and gate.closed_for > 0 else None,
             stands_still=gate is not None
             and cause is WaitCause.FULL
-            and not movement.is_gate_moving(gate, queue, age),
+            and not stalls.is_gate_moving(gate, queue, age),
         )
         longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait)
     return list(longest.values())
 
 
-def add_lane_ages(ages: dict[str, float], found: Iterable[LaneWait]) -> dict[str, float]:
+def add_lane_ages(ages: dict[str, float], waits: Iterable[LaneWait]) -> dict[str, float]:
     """Return each queue's oldest due age, including the lane waits that only lack a worker."""
     ages = dict(ages)
-    for wait in found:
+    for wait in waits:
         if wait.cause is WaitCause.WORKERS:
             ages[wait.queue] = max(wait.age, ages.get(wait.queue, 0.0))
     return ages
 
 
-def _sample_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> list[str]:
-    """Return a queue's lanes.
+def _sample_lanes(queue: str, read_stopped_lanes: Callable[[], list[str]], using: str) -> list[str]:
+    """Return the names of a queue's lanes that have waiting jobs, or a sample if there are too many.
 
-    If there are too many, return the last ones, the stopped ones, and those of long-running jobs.
+    For a limit with too many tenants, the sample has the lanes that sort last by name, the lanes whose
+    concurrency is set to 0, and the lanes of the longest-running jobs.
     """
     found: list[str] = []
     below, pages, is_all = None, Counter[str](), True
@@ -173,7 +178,7 @@ def _sample_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> l
     if not is_all:
         running = Lease.objects.using(using).filter(queue=queue, lane__gt="", started_at__isnull=False)
         found += running.order_by("started_at").values_list("lane", flat=True)[:LONGEST_RUNNING_SAMPLE]
-        found += stopped()
+        found += read_stopped_lanes()
     return list(dict.fromkeys(found))
 
 
@@ -183,11 +188,11 @@ def _stopped_lanes(using: str) -> list[str]:
 
 
 def _free_places_by_limit(gates: Iterable[Gate]) -> Counter[str]:
-    """Return the free places per limit, summed over the tenants that have jobs."""
-    rooms = Counter[str]()
+    """Return how many more jobs each limit would let run, summed over the tenants that have waiting jobs."""
+    free_places = Counter[str]()
     for gate in {gate.row.key: gate for gate in gates}.values():
-        rooms[limit_of(gate.row.key)] += max(0, (gate.numbers.at_once or 0) - gate.held)
-    return rooms
+        free_places[limit_of(gate.row.key)] += max(0, (gate.numbers.at_once or 0) - gate.held)
+    return free_places
 
 
 def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
@@ -202,26 +207,34 @@ def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
 
 
 def _possible_causes(
-    gates: list[Gate], rooms: Counter[str], free_slots: int | None
+    gates: list[Gate], free_places: Counter[str], free_slots: int | None
 ) -> Iterator[tuple[WaitCause, Gate]]:
-    """Yield the possible causes of a wait, the strongest first. ``free_slots`` is None without workers."""
+    """Yield each limit that may cause a job's wait, with the kind of cause, the most certain first.
+
+    ``free_slots`` is the number of free slots of the queue's workers, or None if the queue has no worker.
+    """
     yield from ((WaitCause.STOPPED, gate) for gate in gates if gate.numbers.at_once == 0)
     yield from ((WaitCause.CLOSED, gate) for gate in gates if gate.closed_for > 0)
     yield from ((WaitCause.PACE, gate) for gate in gates if gate.opens_in > GATE_MARGIN_SECONDS)
-    if free_slots is not None:  # without workers, nobody would sweep a dead holder or use its place
+    # Blame a full limit only if the queue has workers. Without any, the jobs that fill the limit may belong
+    # to dead workers, and no job would start even if the limit allowed it.
+    if free_slots is not None:
         yield from (
             (WaitCause.FULL, gate) for gate in gates if gate.held >= (gate.numbers.at_once or math.inf)
         )
-    # A busy gate is briefly open between two starts. It still counts as the cause if workers have free slots.
+    # A limit that is in constant use is briefly open between two starts. If workers have free slots, they
+    # can't be the cause, so blame a limit that was recently closed, out of starts or full.
     if free_slots:
         yield from ((WaitCause.CLOSED, gate) for gate in gates if gate.closed_for > -GATE_MARGIN_SECONDS)
         yield from ((WaitCause.PACE, gate) for gate in gates if _was_out_of_starts(gate))
         in_use = (gate for gate in gates if _has_places_in_use(gate))
-        yield from ((WaitCause.FULL, gate) for gate in in_use if rooms[limit_of(gate.row.key)] <= free_slots)
+        yield from (
+            (WaitCause.FULL, gate) for gate in in_use if free_places[limit_of(gate.row.key)] <= free_slots
+        )
 
 
 def _was_out_of_starts(gate: Gate) -> bool:
-    """Whether the last start exhausted the gate's rate, and no further start was allowed until recently."""
+    """Whether a rate limit allowed no further start until recently, because its last start used it up."""
     rate, idle = gate.numbers.rate, seconds_between(gate.row.spent_at, gate.at)
     return bool(rate) and gate.row.spent > gate.numbers.burst - 1 + max(0.0, idle - RECENT_USE_SECONDS) * rate
 

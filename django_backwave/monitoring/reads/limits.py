@@ -1,4 +1,4 @@
-"""Reads which jobs hold places under limits and which wait, for the admin, the commands and ``why``."""
+"""Reads which jobs run and which wait under each limit, for the admin, the commands and ``why()``."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -23,13 +23,17 @@ from django_backwave.store.portable.lanes import read_gates
 #: The maximum number of jobs that are counted ahead of a job in its lane.
 MAX_COUNTED_AHEAD = 1000
 
-#: A job's gates by limit name. The value is None if no worker has declared the limit.
+#: The current state of each limit that a job must pass, by the limit's name. The value is None if no worker
+#: has declared the limit.
 type Gates = dict[str, Gate | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneStatus:
-    """A lane of one queue, with the numbers of the ``limit`` that blocks it, or else of its first limit."""
+    """The number of jobs that wait in one lane of a queue, and the settings and usage of their limit.
+
+    If the jobs have several limits, ``limit`` is the one that blocks them, or else the first.
+    """
 
     lane: str
     queue: str
@@ -43,19 +47,19 @@ class LaneStatus:
 
 
 def limit_rows(*, using: str) -> QuerySet[Limit]:
-    """Return the rows of the limits themselves, without the rows of their tenants."""
+    """Return the ``Limit`` rows that define limits, without the rows that track single tenants."""
     return Limit.objects.using(using).readable().exclude(pk__contains="/").order_by("pk")
 
 
 def waiting_lanes(*, using: str) -> list[tuple[str, str, int]]:
-    """Return (lane, queue, waiting jobs) for each lane, the longest first. Scans the index of lanes once."""
+    """Return (lane, queue, number of waiting jobs) for each lane, those with the most jobs first."""
     jobs = waiting_jobs(using).filter(lane__gt="").only("queue", "lane").readable()
     rows = jobs.order_by().values_list("queue", "lane").annotate(count=Count("*"))
     return sorted(((lane, queue, count) for queue, lane, count in rows), key=lambda row: (-row[2], row))
 
 
 def gates_by_lane(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate]:
-    """Return the gates of the lanes whose limits have rows."""
+    """Return the current state of each lane's limit, by lane. Lanes of undeclared limits are left out."""
     found: dict[str, Gate] = {}
     for batch in batched(lanes, 500):
         found |= read_gates({*batch, *map(limit_of, batch)}, using, at).gates(batch)
@@ -74,17 +78,25 @@ def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
 def gates_of_jobs(
     jobs: Collection[tuple[str, str]], at: datetime, *, using: str
 ) -> dict[tuple[str, str], Gates]:
-    """Return the gates that jobs must pass, by lane and job name. An unknown name gets its lane's gate."""
-    declared, routes = limits_of_jobs(using=using), {}
+    """Return the current state of the limits that jobs must pass, for each (lane, job name) pair.
+
+    If no worker has declared limits for a job name, only the limit that the lane belongs to is returned.
+    """
+    declared, lanes_by_job = limits_of_jobs(using=using), {}
     for lane, name in jobs:
         names = sorted(declared.get(name, [limit_of(lane)]), key=lambda each: each != limit_of(lane))
-        routes[lane, name] = [lane_of(each, tenant_of(lane)) for each in names]
-    found = gates_by_lane({each for route in routes.values() for each in route}, at, using=using)
-    return {job: {limit_of(each): found.get(each) for each in route} for job, route in routes.items()}
+        lanes_by_job[lane, name] = [lane_of(each, tenant_of(lane)) for each in names]
+    found = gates_by_lane(
+        {each for job_lanes in lanes_by_job.values() for each in job_lanes}, at, using=using
+    )
+    return {
+        job: {limit_of(each): found.get(each) for each in job_lanes}
+        for job, job_lanes in lanes_by_job.items()
+    }
 
 
 def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using: str) -> list[Gates]:
-    """Return the gates of the first job of each lane. ``lanes`` come from ``waiting_lanes``."""
+    """Return the state of the limits that each lane's first job must pass, for ``waiting_lanes`` results."""
     by_queue = defaultdict[str, list[str]](list)
     for lane, queue, _ in lanes:
         by_queue[queue].append(lane)
@@ -101,7 +113,8 @@ def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using
 def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
     """Return the result of ``waiting_lanes``, grouped by each limit that the jobs must pass.
 
-    The first job of a limit's longest lane represents all lanes of that limit in the same queue.
+    To save queries, the jobs in all of a limit's lanes in one queue are assumed to pass the same limits as
+    the first job of the longest of those lanes.
     """
     lanes, found = waiting_lanes(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
     longest = {(limit_of(lane), queue): (lane, queue, count) for lane, queue, count in reversed(lanes)}
@@ -123,12 +136,12 @@ def read_lane_heads(queue: str, lanes: Sequence[str], at: datetime, *, using: st
 
 
 def tightest_gate(gates: Iterable[Gate | None]) -> Gate | None:
-    """Return the first gate that has no room for a job, or else the first gate."""
+    """Return the first gate that would not let a job start now, or else simply the first gate."""
     return min(filter(None, gates), key=lambda gate: gate.room(1), default=None)
 
 
 def lane_statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
-    """Return the status of each lane, with its gate's numbers. ``lanes`` come from ``waiting_lanes``."""
+    """Return a ``LaneStatus`` for each of these results of ``waiting_lanes``."""
     result = []
     for (lane, queue, count), lane_gates in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
         values: dict[str, Any] = {}
@@ -141,13 +154,13 @@ def lane_statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str
 
 
 def held_places(*, using: str) -> QuerySet[Place]:
-    """Return the places that jobs hold, the longest held first."""
+    """Return the ``Place`` rows by which running jobs count against their limits, the oldest first."""
     places = Place.objects.using(using).alias(state=Place.holder_state())
     return places.filter(state=RUNNING).order_by("fence")
 
 
 def why_gate_is_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
-    """Yield the reason why a gate lets no job start, regardless of who holds its places."""
+    """Yield a reason if a limit is undeclared, stopped, closed, or has used up its rate."""
     if gate is None:
         yield build_reason("limit-unknown", limit=limit)
     elif gate.numbers.at_once == 0:

@@ -33,13 +33,15 @@ def find_lock_holder(job_id: UUID, *, using: str) -> LockHolder | None:
     """Return the transaction that keeps workers from locking a job's row, or None."""
     if is_postgres(using):
         return _postgres_lock_holder(job_id, using)
-    # MySQL would keep the trial lock until the caller's transaction ends, and so block the job itself.
+    # On MySQL, the only test is to lock the row. Skip it inside the caller's transaction, where the lock
+    # would be kept until that transaction ends, and would itself block the job.
     if has_row_locks(using) and not needs_commit(connections[using]):
         return _mysql_lock_holder(job_id, using)
     return None
 
 
-#: Among other transactions that lock job rows, selects the one in the row's ``xmax``, or else the oldest.
+#: Finds the transaction that probably locks a job's row: the one whose id is in the row's ``xmax``, or else
+#: the oldest other transaction that has locked any row of the jobs' table.
 _LIKELY_HOLDER_SQL = f"""
     WITH held AS (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())
     SELECT EXISTS (SELECT FROM held own WHERE own.pid = held.pid AND own.transactionid = j.xmax),
@@ -59,7 +61,8 @@ def _postgres_lock_holder(job_id: UUID, using: str) -> LockHolder | None:
         named, pid, application, seconds = cursor.fetchone() or (False, None, None, 0.0)
     if seconds is not None and seconds < MIN_LOCK_SECONDS:
         return None
-    # Try the lock to be sure: a foreign key's lock stops no claim, and a savepoint hides the lock's holder.
+    # Confirm the guess by trying to lock the row. The query above also finds a foreign key's lock, which
+    # doesn't block claims, and it can't identify a holder that locked the row inside a savepoint.
     if skip_locked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
         return None
     return LockHolder(pid, application, seconds) if named else LockHolder()
@@ -90,7 +93,8 @@ def is_write_lock_held_for(seconds: float, *, using: str) -> bool:
         try:
             cursor.execute("BEGIN IMMEDIATE")
         except OperationalError as error:
-            # Another error may mean a read-only file. A new data version means that writers are taking turns.
+            # Only a lock timeout counts, as another error may mean a read-only file. If the data has changed
+            # meanwhile, several writers were taking turns, and no single transaction held the lock.
             return is_lock_timeout(error) and cursor.execute("PRAGMA data_version").fetchone() == before
         connection.rollback()
     return False

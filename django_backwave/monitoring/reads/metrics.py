@@ -63,23 +63,26 @@ logger = get_logger("monitoring")
 #: Seconds that one statement may take.
 STATEMENT_TIMEOUT_SECONDS = 2.0
 
-#: The maximum number of rows that are read of dead letters, or from the front of a queue.
+#: The maximum number of rows that a query reads from the dead letters, or from the front of a queue.
 MAX_ROWS_READ = 1_000
 
 
 class ReadBounds(NamedTuple):
     """The maximum number of rows that each query reads. The defaults suit an admin page."""
 
-    due: int = MAX_COUNT  # per queue
-    later: int = 10_000  # per queue
-    waiting: int = 10_000  # limited jobs and children per queue; held jobs and running jobs in total
-    dead: int = 10_000  # per state
+    due: int = MAX_COUNT  # due jobs, per queue
+    later: int = 10_000  # jobs that are due later, per queue
+    waiting: int = 10_000  # per queue, jobs behind a limit or a parent; in total, held jobs and running jobs
+    dead: int = 10_000  # dead-lettered jobs, and the same number of quarantined jobs
     names: int = 200  # jobs per queue whose names are sampled
     children: int = 1_000  # children whose latches are checked, and the same number of parents
 
 
 class Metrics:
-    """Reads each metric lazily, on first access. The timeout applies only inside ``read``."""
+    """The current numbers of one database: its workers, queues, waits and failures.
+
+    Each property runs its query on first access. Access them inside ``read``, which sets a timeout.
+    """
 
     def __init__(
         self,
@@ -98,13 +101,13 @@ class Metrics:
         self.failed = False
         self.timed_out = False
 
-    def read[T](self, reading: Callable[[], T]) -> T | None:
+    def read[T](self, function: Callable[[], T]) -> T | None:
         """Call a function with a statement timeout. Return None if the function could not finish."""
         try:
             with time_limit(STATEMENT_TIMEOUT_SECONDS, self.using), skipping_unreadable():
                 tables = connections[self.using].introspection.table_names
                 self.lacks_tables = not self.is_main and Tally._meta.db_table not in tables()
-                return None if self.lacks_tables else reading()
+                return None if self.lacks_tables else function()
         except Exception as error:
             if not (is_database_error(error) or is_unreadable_error(error)):
                 raise
@@ -128,9 +131,9 @@ class Metrics:
         """Whether an alias names this database."""
         return alias in connections and database_identity(alias) == database_identity(self.using)
 
-    def recent_range(self, number: int, span: Span) -> range:
-        """Return the last ``number`` minutes or hours, as the range that the tally's queries take."""
-        return tally.recent_period(span, number, minute_of(self.at))
+    def recent_range(self, count: int, span: Span) -> range:
+        """Return the last ``count`` minutes or hours as a range of minutes, for querying ``Tally``."""
+        return tally.recent_period(span, count, minute_of(self.at))
 
     # Workers and what they hold.
 
@@ -146,7 +149,7 @@ class Metrics:
 
     @cached_property
     def leases(self) -> QuerySet[Lease]:
-        """The running jobs, in the order of their index."""
+        """The running jobs, sorted by the end of their lease, so that queries use that column's index."""
         leases: QuerySet[Lease] = Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at")
         return leases.order_by(timestamp_order("lease_expires_at"))
 
@@ -167,7 +170,7 @@ class Metrics:
         return Counter(each.worker for each in self.lease_rows)
 
     def count_leases(self, worker: Worker) -> int:
-        """Return how many leases a worker holds, even if ``lease_rows`` was truncated."""
+        """Return how many leases a worker holds. Runs a query if ``lease_rows`` doesn't have all leases."""
         is_complete = len(self.lease_rows) < self._bounds.waiting
         return (
             self.leases_by_worker[worker.name]
@@ -192,7 +195,7 @@ class Metrics:
         return sorted(queue for queue in queues if not any(each.serves(queue) for each in self.workers))
 
     def busy_slots(self, worker: Worker) -> int:
-        """Return the number of a worker's busy slots. The worker may have claimed more jobs than that."""
+        """Return the number of a worker's busy slots, which can be lower than its number of claimed jobs."""
         return worker.concurrency - worker.free_slots(self.leases_by_worker[worker.name])
 
     @property
@@ -207,7 +210,7 @@ class Metrics:
 
     @cached_property
     def movement(self) -> StallDetector:
-        """Tells whether queues and running jobs are making progress."""
+        """The detector that tells whether queues and running jobs are making progress."""
         return StallDetector(self.at, self.using)
 
     # Queues.
@@ -219,7 +222,7 @@ class Metrics:
 
     @cached_property
     def queue_heads(self) -> dict[str, tuple[float, list[int]]]:
-        """For each queue with ready jobs, the age of its first job and its priorities."""
+        """For each queue with ready jobs: the seconds since its oldest job came due, and its priorities."""
         return backlog.read_queue_heads(self.at, using=self.using)
 
     @cached_property
@@ -237,7 +240,8 @@ class Metrics:
     def _oldest_unpaused_age(self, queue: str) -> float | None:
         """Return the age of the queue's oldest due job whose name isn't paused.
 
-        The result is negative if no such job is due, and None if the bounded read found only paused jobs.
+        The result is negative if no such job is due. It is None if the queue has more due jobs than are
+        read, and all that were read are paused.
         """
         found, is_all = [-1.0], True
         for priority in self.queue_heads[queue][1]:
@@ -251,7 +255,7 @@ class Metrics:
 
     @cached_property
     def due_ages(self) -> dict[str, float]:
-        """The wait of each queue's oldest due job, in seconds, unless a pause or a limit holds it."""
+        """The seconds that each queue's oldest due job has waited, ignoring jobs behind a pause or limit."""
         ages = {
             queue: age for queue, age in self._unpaused_ready_ages.items() if age is not None and age >= 0
         }
@@ -265,7 +269,7 @@ class Metrics:
 
     @cached_property
     def due_ages_with_paused(self) -> dict[str, float]:
-        """Like ``due_ages``, but paused ready jobs count too."""
+        """The seconds that each queue's oldest due job has waited, including jobs that are paused."""
         ages = {queue: age for queue, (age, _) in self.queue_heads.items() if age >= 0}
         return lane_waits.add_lane_ages(_add_postponed_ages(ages, self.postponed_jobs), self.lane_waits)
 
@@ -280,33 +284,36 @@ class Metrics:
 
     @cached_property
     def handed_back(self) -> list[unroutable.HandedBackJob]:
-        """For each queue and name, the jobs that workers have handed back for longest."""
+        """For each queue and job name, the job that workers have kept returning to the queue for longest."""
         return unroutable.find_oldest_handed_back(
             self.queue_heads, self.limited_queues, self.at, using=self.using
         )
 
     @property
     def postponed_jobs(self) -> list[unroutable.HandedBackJob]:
-        """The jobs of ``handed_back`` that count as late. Unroutable jobs have a separate rule."""
+        """The jobs that workers keep returning to the queue, except unroutable ones. They count as late."""
         return [each for each in self.handed_back if not each.is_unroutable]
 
     @property
     def queues_filled_with_paused(self) -> list[str]:
-        """The queues in which the bounded read found only jobs with paused names."""
+        """The queues with so many paused jobs at their front that no unpaused job was found."""
         return [queue for queue, age in self._unpaused_ready_ages.items() if age is None]
 
     def first_jobs(self, queue: str, *, most: int = MAX_ROWS_READ, backwards: bool = False) -> list[Any]:
-        """Return the first jobs of each priority of a queue, oldest first."""
+        """Return the first ``most`` ready jobs of each priority in a queue, sorted by due time.
+
+        With ``backwards``, take the last jobs of each priority instead.
+        """
         ready = ready_jobs(self.using).filter(queue=queue)
         ready = ready.order_by(timestamp_order("due_at", descending=backwards))
         rows = ready.values_list("id", "name", "due_at", "failures", named=True)
         _, priorities = self.queue_heads.get(queue, (0, []))
-        tracks = (rows.filter(priority=each)[:most] for each in priorities)
-        return sorted(chain.from_iterable(tracks), key=lambda job: job.due_at)
+        by_priority = (rows.filter(priority=each)[:most] for each in priorities)
+        return sorted(chain.from_iterable(by_priority), key=lambda job: job.due_at)
 
     @cached_property
     def limited_jobs(self) -> Readable[Job]:
-        """The jobs that wait under a limit, in the order of their index."""
+        """The jobs that wait under a limit, sorted by queue and lane so that queries use their index."""
         return waiting_jobs(self.using).filter(lane__gt="").order_by("queue", "lane")
 
     @cached_property
@@ -315,12 +322,12 @@ class Metrics:
 
     @cached_property
     def limited_queues(self) -> set[str]:
-        """The queues with jobs under a limit."""
+        """The queues that have jobs waiting under a limit."""
         return {queue for queue, _ in self._limited_names}
 
     @cached_property
     def waiting_names(self) -> set[tuple[str, str]]:
-        """The (queue, name) pairs of the first jobs of each queue."""
+        """The (queue, job name) pairs in a sample of each queue's ready jobs and jobs behind a limit."""
         ready = ready_jobs(self.using).order_by("queue", "priority", "due_at")
         return {*backlog.sample_names(ready, self._bounds.names), *self._limited_names}
 
@@ -329,16 +336,27 @@ class Metrics:
         """The queues with jobs that wait in lanes or for other jobs."""
         return set(queues_with_waiting_jobs(self.using))
 
-    def queues(self, others: Iterable[str]) -> list[str]:
-        """Return ``others`` and the queues with unfinished jobs, dead letters or a pause, by lateness."""
+    def queues(self, extra_queues: Iterable[str]) -> list[str]:
+        """Return the queues with unfinished jobs, dead letters or a pause, together with ``extra_queues``.
+
+        The queues whose oldest due job has waited longest come first.
+        """
         dead = {queue for counts in self.dead.values() for queue in counts.by_queue}
-        known = {*self.queue_heads, *self._waiting_queues, *self.running, *self.paused.queues, *dead, *others}
+        known = {
+            *self.queue_heads,
+            *self._waiting_queues,
+            *self.running,
+            *self.paused.queues,
+            *dead,
+            *extra_queues,
+        }
         return sorted(known, key=lambda queue: (-(self.due_ages.get(queue, -1) // 60), queue))
 
     def backlogs(self, queues: Iterable[str]) -> dict[str, Backlog]:
-        """Count the backlogs of several queues for a page.
+        """Count the waiting jobs of several queues for an admin page.
 
-        Once the due jobs in total reach the counting bound, each further queue gets a tenth of that bound.
+        To limit the page's cost, after ``MAX_COUNT`` due jobs in total, each further queue is counted only
+        up to a tenth of that number.
         """
         found, due = {}, 0
         for queue in queues:
@@ -375,21 +393,21 @@ class Metrics:
 
     @cached_property
     def held_by_failures(self) -> QueueCounts:
-        """The jobs that wait for a failed parent."""
+        """The number of jobs per queue that wait for a failed parent."""
         if not self._waiting_queues:
             return QueueCounts(Counter())
         return stuck_children.count_held_jobs(most=self._bounds.waiting, using=self.using)
 
     @cached_property
     def forgotten_children(self) -> stuck_children.ForgottenChildren:
-        """The children that wait although no parent holds them."""
+        """The jobs that still wait, although their parents have ended or are gone."""
         if not self._waiting_queues:
             return stuck_children.ForgottenChildren([], {})
         return stuck_children.find_forgotten_children(self.at, most=self._bounds.children, using=self.using)
 
     @cached_property
     def key_waits(self) -> list[KeyWait]:
-        """The due replacements that wait for an older job of their key."""
+        """The due jobs that wait for an older job with the same unique key."""
         if not self._waiting_queues:
             return []
         running = (each.id for each in self.lease_rows)
@@ -469,13 +487,13 @@ class Metrics:
         }
 
     def dead_count(self, queue: str, state: JobState) -> BoundedCount:
-        """Return the count from ``dead`` for one queue and state."""
+        """Return the number of a queue's dead-lettered or quarantined jobs, depending on ``state``."""
         return self.dead[state].for_queue(queue)
 
     def newest_dead_id(self, queue: str | None = None) -> UUID | None:
-        """Return the newest dead-lettered job, or else quarantined one, of a queue or of all."""
+        """Return the id of the newest dead-lettered job, or else quarantined job, optionally of one queue."""
         for state, counts in self.dead.items():
-            # Query only where ``dead`` has found a job, so that this read has the same bound.
+            # Query only if the counts show a match. Otherwise the query could scan all jobs in this state.
             if counts.by_queue.get(queue) if queue is not None else counts.by_queue:
                 jobs = (
                     self._newest_jobs_in_state(state)

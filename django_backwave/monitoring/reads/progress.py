@@ -12,7 +12,7 @@ from django_backwave.client.notes import Progress
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 
-#: Jobs per statement. Each job may have the maximum number of steps, and no index orders steps by time.
+#: The number of jobs per statement. It is small, because all of a job's steps are read to find the latest.
 BATCH_SIZE = 100
 
 

@@ -1,7 +1,7 @@
-"""Classifies ready jobs as due, retrying or scheduled, and counts them at a bounded cost.
+"""Classifies ready jobs into the phases due, retrying and scheduled, and counts them at a bounded cost.
 
-The claim's index separates due jobs from later ones. No index separates retrying jobs from scheduled ones,
-so only the later jobs that come due first are examined. Retries are usually among them.
+The index that claims use separates due jobs from later ones. No index separates retrying jobs from scheduled
+ones, so only the later jobs that come due first are examined. Retries are usually among them.
 """
 
 from collections import Counter
@@ -26,7 +26,7 @@ from django_backwave.store.reads.queues import BoundedCount
 
 
 class _IndexRange(NamedTuple):
-    """Ready jobs in the order of the claim's index, how many to examine, and the phases they can be in."""
+    """A sorted queryset of ready jobs, the number of them to examine, and the phases that they can be in."""
 
     jobs: QuerySet[Job]
     limit: int
@@ -34,12 +34,12 @@ class _IndexRange(NamedTuple):
 
 
 def due_condition(phase: ReadyPhase, now: datetime) -> Q:
-    """Return the part of a phase's condition that the claim's index serves."""
+    """Return the filter on ``due_at`` for a phase: due by now for the phase DUE, and otherwise due later."""
     return Q(due_at__lte=now) if phase is ReadyPhase.DUE else Q(due_at__gt=now)
 
 
 def retry_condition(phase: ReadyPhase) -> Q:
-    """Return the part of a phase's condition that no index serves."""
+    """Return the filter that separates retrying jobs from scheduled ones. No index supports it."""
     return Q() if phase is ReadyPhase.DUE else Q(Exact(_later_phase_expression(), phase.value))
 
 
@@ -50,8 +50,8 @@ def _later_phase_expression() -> Case:
     retrying, scheduled = Value(ReadyPhase.RETRYING.value), Value(ReadyPhase.SCHEDULED.value)
     return Case(
         When(unroutable_since__isnull=False, then=retrying),
-        When(failures=0, then=scheduled),  # decides for most jobs, without reading their attempts
-        # A job keeps its earlier failures while it snoozes or sleeps in a step.
+        When(failures=0, then=scheduled),  # most jobs match here, so their attempts needn't be read
+        # A job with earlier failures is scheduled, and not retrying, if its last attempt snoozed or slept.
         When(Exact(outcome, AttemptOutcome.SNOOZED.value), then=scheduled),
         default=retrying,
     )
@@ -70,7 +70,7 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
     """Return the phase of each job with one of these ids that is ready."""
     if not ids:
         return {}
-    # Filter only by primary key: with a condition on the state, SQLite would scan the whole claim index.
+    # Filter only by primary key: with a condition on the state, SQLite would scan all ready jobs.
     found = Job.objects.using(using).filter(pk__in=ids).order_by()
     rows = found.values_list("pk", "state", _phase_expression(now or clock.read(using)))
     return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}
@@ -79,7 +79,7 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
 def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyPhase, BoundedCount]:
     """Count the ready jobs of each phase, or those of them that are in ``limited_to``."""
     now = clock.read(using)
-    ranges = _index_ranges(now, is_limited=limited_to is not None, using=using)
+    ranges = _build_ready_job_samples(now, is_limited=limited_to is not None, using=using)
     examined, counts = Counter[int](), Counter[str]()
     for position, phase, count in _count_ranges(ranges, now, limited_to, using=using):
         examined[position] += count
@@ -94,15 +94,18 @@ def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyP
     }
 
 
-def _index_ranges(now: datetime, *, is_limited: bool, using: str) -> list[_IndexRange]:
-    """Return two ranges per queue and priority, so that one backlog doesn't hide the jobs of another."""
-    tracks = lookups.ready_queue_priorities(limit=job_list.MAX_QUEUE_PRIORITY_PAIRS + 1, using=using)
-    if len(tracks) > job_list.MAX_QUEUE_PRIORITY_PAIRS:
+def _build_ready_job_samples(now: datetime, *, is_limited: bool, using: str) -> list[_IndexRange]:
+    """Return two samples per queue and priority: its due jobs, and its later jobs.
+
+    Each sample has its own row limit, so that one large backlog doesn't keep other jobs from being counted.
+    """
+    pairs = lookups.ready_queue_priorities(limit=job_list.MAX_QUEUE_PRIORITY_PAIRS + 1, using=using)
+    if len(pairs) > job_list.MAX_QUEUE_PRIORITY_PAIRS:
         return [_IndexRange(ready_jobs(using).order_by("queue"), job_list.MAX_SCANNED, tuple(ReadyPhase))]
     ranges = []
-    for queue, priority in tracks:
+    for queue, priority in pairs:
         jobs = ready_jobs(using).filter(queue=queue, priority=priority).order_by("due_at")
-        share = max(job_list.MAX_COUNTED, job_list.MAX_SCANNED // len(tracks))
+        share = max(job_list.MAX_COUNTED, job_list.MAX_SCANNED // len(pairs))
         most_due = share if is_limited else job_list.MAX_COUNTED
         ranges += [
             _IndexRange(jobs.filter(due_at__lte=now), most_due, (ReadyPhase.DUE,)),
@@ -114,12 +117,12 @@ def _index_ranges(now: datetime, *, is_limited: bool, using: str) -> list[_Index
 def _count_ranges(
     ranges: Sequence[_IndexRange], now: datetime, limited_to: QuerySet[Job] | None, *, using: str
 ) -> list[tuple[int, str, int]]:
-    """Return rows of a range's position, a phase and a count. Hidden jobs have an empty phase."""
+    """Return (index in ``ranges``, phase, count) rows. Jobs outside ``limited_to`` get the phase ""."""
     if not ranges:
         return []
     selects, params = [], list[Any]()
     for position, each in enumerate(ranges):
-        # A constant lets the database read only the index.
+        # If the range has only one phase, select it as a constant, which allows an index-only scan.
         phase: Any = Value(each.phases[0].value) if len(each.phases) == 1 else _phase_expression(now)
         if limited_to is not None:
             visible = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])

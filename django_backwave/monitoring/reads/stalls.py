@@ -1,4 +1,4 @@
-"""Distinguishes busy work from stalled work. Runs no query until a wait has become long."""
+"""Tells whether a long wait is caused by workers that are busy, or by jobs that are stuck."""
 
 import math
 from collections import defaultdict
@@ -19,16 +19,17 @@ from django_backwave.store.reads import lookups, tally
 #: The maximum number of running jobs that are read.
 MAX_RUNNING_JOBS = 10_000
 
-#: A job counts as moving until it has run for this multiple of the mean run time of its job name.
+#: A job is never considered stalled before it has run for this multiple of its job name's mean run time.
 USUAL_RUN_TIME_FACTOR = 2.0
 
 
 class StallDetector:
-    """Tells whether queues, gates and jobs are *moving*, which means making progress.
+    """Tells whether queues, limits and running jobs are making progress.
 
-    Work moves if a job has ended within its queue's ``max_standstill``, or if its running jobs move.
-    A running job is *stalled* if it has shown no progress for that long, and has taken far longer than usual.
-    A group of running jobs moves unless all are stalled, or most are stalled and have no timeout to end them.
+    A running job is *stalled* if it has shown no progress for its queue's ``max_standstill``, and has taken
+    far longer than usual. A stalled job without a timeout is *hung*.
+    A queue makes progress if one of its jobs has ended within ``max_standstill``, or its running jobs do.
+    Running jobs make progress as a group unless all of them are stalled, or most of them are hung.
     So one active job can't hide nine that hang, and a few slow jobs among active ones raise no alarm.
     """
 
@@ -37,9 +38,10 @@ class StallDetector:
         self._work_by_threshold: dict[float, dict[str, tally.RunStats]] = {}
 
     def is_queue_moving(self, queue: str, waited: float, *, only_successes: bool = False) -> bool:
-        """Whether a queue moves, or only waits its turn under ``--strict``.
+        """Whether a queue makes progress, or only waits because ``--strict`` workers prefer another queue.
 
-        Pass ``only_successes`` for a queue whose jobs are postponed repeatedly during an outage.
+        With ``only_successes``, only jobs that succeed count as progress. Use it for queues whose jobs keep
+        being postponed during an outage.
         """
         if waited <= conf.threshold("max_standstill", queue):
             return True
@@ -50,7 +52,7 @@ class StallDetector:
         ) is not None
 
     def is_gate_moving(self, gate: Gate, queue: str, waited: float) -> bool:
-        """Whether the jobs that pass a limit's gate move."""
+        """Whether a job has recently started under a limit, or the limit's running jobs make progress."""
         most = conf.threshold("max_standstill", queue)
         if waited <= most or any(self._at.timestamp() - each.fence / 1e6 <= most for each in gate.places):
             return True
@@ -58,15 +60,21 @@ class StallDetector:
         return self._are_most_moving(holders, queue)
 
     def is_job_moving(self, job_id: UUID, queue: str) -> bool:
-        """Whether a running job moves."""
+        """Whether a job is running and not stalled."""
         return job_id in self._running and self._are_most_moving([job_id], queue)
 
     def is_blocker_moving(self, job_id: UUID, queue: str, waited: float) -> bool:
-        """Whether the earlier job of a key or sequence moves. If it isn't running, other rules cover it."""
+        """Whether a wait behind an earlier job of the same key or sequence is short, or that job isn't hung.
+
+        An earlier job that isn't running counts as making progress, because other rules report late jobs.
+        """
         return waited <= conf.threshold("max_standstill", queue) or job_id not in self._hung_job_ids
 
     def queue_preferred_to(self, queue: str) -> str | None:
-        """Return a moving queue that ``--strict`` puts first, if all workers of this queue are strict."""
+        """Return a busy queue that this queue's workers serve first because of ``--strict``, or None.
+
+        The result is None unless all workers of this queue are strict and put some other queue first.
+        """
         serving = [worker for worker in self._workers if worker.serves(queue)]
         if not serving or not all(worker.queues_before(queue) for worker in serving):
             return None
@@ -75,16 +83,16 @@ class StallDetector:
 
     @cached_property
     def stalled(self) -> set[UUID]:
-        """The running jobs that are stalled by the threshold of their own queue."""
+        """The ids of the running jobs that have shown no progress for their queue's ``max_standstill``."""
         return {job.pk for job in self._running.values() if self._is_stalled(job.pk, job.queue)}
 
     @cached_property
     def _hung_job_ids(self) -> set[UUID]:
-        """The stalled jobs without a timeout. A job with a timeout has declared how long it may take."""
+        """The ids of the stalled jobs that have no timeout, and so may never end."""
         return {job_id for job_id in self.stalled if not self._running[job_id].timeout_seconds}
 
     def _recent_work(self, queue: str) -> tally.RunStats | None:
-        """Return the attempts that have ended within the queue's ``max_standstill``, if there are any."""
+        """Return statistics of the queue's attempts that ended within its ``max_standstill``, or None."""
         if (most := conf.threshold("max_standstill", queue)) not in self._work_by_threshold:
             first_minute = int(max(0.0, self._at.timestamp() - most) // 60)
             self._work_by_threshold[most] = tally.stats_by_queue(
@@ -93,7 +101,7 @@ class StallDetector:
         return self._work_by_threshold[most].get(queue)
 
     def _are_slots_moving(self, queue: str) -> bool:
-        """Whether one of a queue's jobs moves, and hung jobs of any queue don't hold most of its slots."""
+        """Whether a queue has a running job that isn't stalled, and hung jobs fill at most half its slots."""
         own = {job.pk for job in self._running.values() if job.queue == queue}
         if own <= self.stalled:
             return False
@@ -102,20 +110,21 @@ class StallDetector:
         return _is_at_most_half(len(holders & self._hung_job_ids), len(holders))
 
     def _queue_preferred_by(self, worker: Worker, queue: str) -> str | None:
-        """Return an earlier queue that moves, and that keeps a strict worker too busy for this one."""
+        """Return a queue that this strict worker serves before ``queue``, and that keeps the worker busy."""
         held = self._running_by_worker[worker.name]
         is_full = not worker.free_slots(len(held))
         for earlier in worker.queues_before(queue):
             fills_slots = is_full and any(job.queue == earlier for job in held)
-            moves = self._recent_work(earlier) or self._are_slots_moving(earlier)
-            if moves and (fills_slots or self._has_backlog(earlier)):
+            is_progressing = self._recent_work(earlier) or self._are_slots_moving(earlier)
+            if is_progressing and (fills_slots or self._has_backlog(earlier)):
                 return earlier
         return None
 
     def _are_workers_blocked(self, workers: Sequence[Worker], queue: str) -> bool:
-        """Whether strict workers hang, so that an earlier queue moves only because of other workers.
+        """Whether ``queue`` waits because stalled jobs fill these workers, and not because of ``--strict``.
 
-        Slow jobs of the earlier queues are part of those queues' work, and count only if no slot is left.
+        That is the case if stalled jobs take all slots, or more than half of them. Stalled jobs of the queues
+        that are served first don't count towards the half, because they are those queues' normal work.
         """
         blocked = of_earlier_queues = 0
         for worker in workers:
@@ -126,7 +135,10 @@ class StallDetector:
         return blocked >= slots or not _is_at_most_half(blocked - of_earlier_queues, slots)
 
     def _has_backlog(self, queue: str) -> bool:
-        """Whether jobs wait for a slot. Short jobs keep a worker busy without its leases showing it."""
+        """Whether a queue has due jobs, or jobs under a limit.
+
+        This reveals a queue that keeps a worker busy with jobs too short to show up among the running jobs.
+        """
         due = ready_jobs(self._using).filter(queue=queue, due_at__lte=self._at)
         if any(due.filter(priority=each).exists() for each in ready_priorities(queue, self._using)):
             return True

@@ -23,10 +23,10 @@ MAX_WORKFLOW_LEVELS = 20
 
 
 class ForgottenChildren(NamedTuple):
-    """The children that wait although no parent holds them.
+    """The jobs that still wait, although no unfinished parent blocks them.
 
-    ``stranded`` children have no shut latch, or a parent that is gone. ``unnotified`` maps each child whose
-    parent has ended to the seconds since then. ``more`` means that not all waiting children were checked.
+    ``stranded`` jobs have no pending parent, or a parent that was deleted. ``unnotified`` maps each job whose
+    parent has ended to the seconds since then. ``more`` means that not all waiting jobs were checked.
     """
 
     stranded: list[UUID]
@@ -35,7 +35,7 @@ class ForgottenChildren(NamedTuple):
 
 
 def find_forgotten_children(at: datetime, *, most: int, using: str) -> ForgottenChildren:
-    """Check the first ``most`` waiting children, and return those that no parent holds any more."""
+    """Check the first ``most`` jobs that wait for others, and return those that nothing blocks any more."""
     waiting = Job.objects.using(using).filter(queries.WAITS_FOR_OTHER_JOBS)
     first = list(waiting.order_by("queue").values_list("pk", "sequence")[: most + 1])
     first, more = first[:most], len(first) > most
@@ -47,7 +47,8 @@ def find_forgotten_children(at: datetime, *, most: int, using: str) -> Forgotten
     due = Q()
     for state in sorted(TERMINAL):
         due |= Q(state=state.value, if_failed__in=policies_triggered_by(state))
-    # Latches and the job's state are read in one statement, because a worker may be freeing the job now.
+    # Read the latches and the job's state in one statement. With two, a job that a worker makes ready in
+    # between would look stranded.
     sample: Any = waiting.filter(pk__in=ids).alias(
         shut=queries.any_latch_id(shut, "child_id"),
         lost=queries.any_latch_id(shut.filter(state=None, fresh=None), "child_id"),
@@ -67,7 +68,10 @@ def find_forgotten_children(at: datetime, *, most: int, using: str) -> Forgotten
 
 
 def count_held_jobs(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:
-    """Count the jobs that wait for a parent, or for a sequence's head, in one of the states ``by``."""
+    """Count, per queue, the jobs that wait for a parent or an earlier job of their sequence that has failed.
+
+    ``by`` lists the states that count as failed.
+    """
     latches = _latches_of_failed_parents(using, by).values("child_id", "queue")[: most + 1]
     sql, params = latches.query.get_compiler(using).as_sql()
     with connections[using].cursor() as cursor:
@@ -78,7 +82,7 @@ def count_held_jobs(*, most: int, using: str, by: Collection[int] = REQUEUEABLE)
         found = cursor.fetchall()
     counts = Counter({queue: jobs for queue, jobs, _ in found})
     rows_read = sum(row[2] for row in found)
-    if GIVEN_UP.intersection(by):  # a cancelled job holds no sequence
+    if GIVEN_UP.intersection(by):  # only dead letters block a sequence; cancelled jobs don't
         queues = sequences.entries_behind_dead_letters(using=using).values_list("queue", flat=True)[
             : most + 1
         ]
@@ -109,7 +113,7 @@ def example_held_job(queue: str, *, using: str) -> UUID | None:
 def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int, using: str) -> BoundedCount:
     """Count the jobs that wait for ``job_ids``, directly or indirectly. Reads about ``most`` latches.
 
-    ``have_failed`` means that these jobs have ended, and so hold only the children that require a success.
+    ``have_failed`` means that these jobs have failed, and so block only the children that require a success.
     """
     holding = queries.shut_latches(using).alias(state=queries.job_column("child_id")).filter(state=WAITING)
     latches = holding.filter(if_failed__in=(IfFailed.WAIT, HOLD)) if have_failed else holding
@@ -133,7 +137,7 @@ def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int
 
 
 def _latches_of_failed_parents(using: str, states: Collection[int] = REQUEUEABLE) -> Any:
-    """Return the shut latches of failed parents, with the ``queue`` of each child that waits.
+    """Return the latches by which jobs still wait for a failed parent, annotated with the child's ``queue``.
 
     The query starts from the parents. Starting from the children, the database would read all of them.
     """

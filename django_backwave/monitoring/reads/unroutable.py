@@ -1,7 +1,8 @@
-"""Finds the jobs that workers keep handing back, at a cost that does not grow with the number of jobs.
+"""Finds the jobs that workers keep returning to the queue, at a cost that doesn't grow with the backlog.
 
-No index has ``first_due_at``. But a hand-back makes a job due within ``MAX_UNROUTABLE_DELAY`` seconds, so it
-is enough to read a few short ranges of the indexes of ready, limited and running jobs.
+Such jobs have ``first_due_at`` set, but that column has no index. However, a returned job is always due again
+within ``MAX_UNROUTABLE_DELAY`` seconds. So it is enough to read the jobs that are due around now, from the
+indexes of ready, limited and running jobs.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -22,24 +23,25 @@ from django_backwave.monitoring.reads.wait_verdicts import UNROUTABLE_IN_LANE_SE
 from django_backwave.store.common.pending_jobs import waiting_jobs
 from django_backwave.store.database import clock
 
-#: A handed-back job is due within this many seconds, even if it is handed back during the read.
+#: A job that a worker returns to the queue is due again within this many seconds. The 5 extra seconds cover
+#: a job that is returned while the query runs.
 LOOKAHEAD_SECONDS = MAX_UNROUTABLE_DELAY + 5.0
 
-#: The number of rows that all index ranges share, and the maximum for one range.
+#: The maximum number of rows that are read from all index ranges together, and from a single range.
 MAX_ROWS = 20_000
 MAX_ROWS_PER_RANGE = 5_000
 
-#: The maximum number of ranges in total, and per statement. SQLite joins at most 500 with UNION.
+#: The maximum number of index ranges in total, and per statement. SQLite allows 500 SELECTs in a UNION.
 MAX_RANGES = 1_000
 MAX_RANGES_PER_STATEMENT = 200
 
-#: The number of pages that are read of a queue's limited jobs, and the rows per page.
+#: The jobs that wait under limits are read in pages: at most this many per queue, of ``PAGE_SIZE`` rows each.
 MAX_PAGES = 5
 PAGE_SIZE = 500
 
 
 class HandedBackJob(NamedTuple):
-    """The longest handed-back job of a queue and name. ``age`` is the seconds since it was first due."""
+    """A job that workers keep returning to the queue. ``age`` is the seconds since it was first due."""
 
     queue: str
     name: str
@@ -49,7 +51,10 @@ class HandedBackJob(NamedTuple):
 
 
 class _IndexRange(NamedTuple):
-    """Adjacent rows of an index, as SQL. Without ``most``, the range gets its share of ``MAX_ROWS``."""
+    """The SQL clauses that select adjacent rows of one index.
+
+    ``most`` is the row limit. If it is None, the range gets an equal share of ``MAX_ROWS``.
+    """
 
     index_name: str
     where: str
@@ -66,7 +71,10 @@ class _TimeWindow(NamedTuple):
     end: Any
 
     def ranges(self, index: str, where: str, *params: Any) -> Iterator[_IndexRange]:
-        """Yield ranges of the jobs that come due next and that came due last. Older jobs count as late."""
+        """Yield two index ranges: the jobs that will be due soon, and the jobs that most recently came due.
+
+        Jobs that have been due for longer needn't be read, because the rule for late jobs reports them.
+        """
         yield _IndexRange(
             index, f"{where} AND due_at > %s AND due_at <= %s", [*params, self.at, self.end], "due_at"
         )
@@ -76,24 +84,25 @@ class _TimeWindow(NamedTuple):
 def find_oldest_handed_back(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
 ) -> list[HandedBackJob]:
-    """Return the oldest handed-back job and the oldest unroutable job per queue and name, oldest first.
+    """Return the jobs that workers have kept returning to the queue for longest, the oldest first.
 
-    ``heads`` is the result of ``backlog.read_queue_heads``.
+    Per queue and job name, the result has the oldest unroutable job and the oldest job that was returned for
+    another cause. ``heads`` is the result of ``backlog.read_queue_due_ages``.
     """
     timestamps = (
         clock.add_seconds(at, -UNROUTABLE_IN_LANE_SECONDS),
         at,
         clock.add_seconds(at, LOOKAHEAD_SECONDS),
     )
-    window = _TimeWindow(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
+    times = _TimeWindow(*(InstantField().get_db_prep_value(each, connections[using]) for each in timestamps))
     running = _IndexRange("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", MAX_ROWS_PER_RANGE)
-    in_lanes = (each for queue in sorted(limited_queues) for each in _lane_ranges(queue, window, using))
-    ranges = list(islice(chain([running], _ready_ranges(heads, window), in_lanes), MAX_RANGES))
-    share = min(MAX_ROWS_PER_RANGE, MAX_ROWS // len(ranges))
+    in_lanes = (each for queue in sorted(limited_queues) for each in _lane_ranges(queue, times, using))
+    ranges = list(islice(chain([running], _ready_ranges(heads, times), in_lanes), MAX_RANGES))
+    rows_per_range = min(MAX_ROWS_PER_RANGE, MAX_ROWS // len(ranges))
     found = [
         HandedBackJob(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
         for batch in batched(ranges, MAX_RANGES_PER_STATEMENT)
-        for queue, name, due, since, job_id in _read_ranges(batch, share, window, using)
+        for queue, name, due, since, job_id in _read_ranges(batch, rows_per_range, times, using)
     ]
     oldest = dict[tuple[str, str, bool], HandedBackJob]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
@@ -101,15 +110,18 @@ def find_oldest_handed_back(
     return list(oldest.values())
 
 
-def _ready_ranges(heads: Mapping[str, tuple[float, list[int]]], window: _TimeWindow) -> Iterator[_IndexRange]:
+def _ready_ranges(heads: Mapping[str, tuple[float, list[int]]], times: _TimeWindow) -> Iterator[_IndexRange]:
     where = f"state = {READY} AND queue = %s AND priority = %s"
     for queue, (age, priorities) in heads.items():
         for priority in priorities if age >= -LOOKAHEAD_SECONDS else ():
-            yield from window.ranges("backwave_claim", where, queue, priority)
+            yield from times.ranges("backwave_claim", where, queue, priority)
 
 
-def _lane_ranges(queue: str, window: _TimeWindow, using: str) -> Iterator[_IndexRange]:
-    """Yield pages of a queue's limited jobs. For a lane that exceeds its page, add only the time window."""
+def _lane_ranges(queue: str, times: _TimeWindow, using: str) -> Iterator[_IndexRange]:
+    """Yield index ranges that page through the jobs of a queue that wait under a limit.
+
+    If a lane continues past the end of a page, only its jobs that are due around now are read.
+    """
     index, of_queue, after = "backwave_waiting", f"state = {WAITING} AND queue = %s", ""
     jobs = waiting_jobs(using).filter(queue=queue)
     in_order = jobs.order_by("lane", "-priority")
@@ -123,11 +135,16 @@ def _lane_ranges(queue: str, window: _TimeWindow, using: str) -> Iterator[_Index
         if last is None:
             return
         after, priority = last
-        yield from window.ranges(index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority)
+        yield from times.ranges(index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority)
 
 
-def _read_ranges(ranges: Sequence[_IndexRange], share: int, window: _TimeWindow, using: str) -> Iterable[Any]:
-    """Read the ranges in one statement, so that a job which moves from one to another is not missed."""
+def _read_ranges(
+    ranges: Sequence[_IndexRange], rows_per_range: int, times: _TimeWindow, using: str
+) -> Iterable[Any]:
+    """Return the oldest returned jobs in these index ranges, per queue and job name.
+
+    All ranges are read in one statement, so that a job which moves from one range to another is not missed.
+    """
     connection = connections[using]
     table = connection.ops.quote_name(Job._meta.db_table)
     # Without a hint, MariaDB picks another index, or scans all later jobs to reach the start of a range.
@@ -136,15 +153,16 @@ def _read_ranges(ranges: Sequence[_IndexRange], share: int, window: _TimeWindow,
         f"""SELECT * FROM (
             SELECT id, queue, name, state, lane, due_at, started_at, first_due_at, unroutable_since
               FROM {table} {hint.format(each.index_name)}
-             WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or share:d}) part
+             WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or rows_per_range:d}) part
             WHERE first_due_at IS NOT NULL OR unroutable_since IS NOT NULL"""
         for each in ranges
     )
-    # Workers of 0.3 write only ``unroutable_since``.
+    # Fall back to ``unroutable_since``, because workers of release 0.3 don't write ``first_due_at``.
     since = ", ".join(
         safe_timestamp_sql(each, connection.vendor) for each in ("first_due_at", "unroutable_since")
     )
-    # A running job keeps both columns until its attempt ends, even if its handler has started.
+    # Exclude running jobs whose handler has started. They are no longer being returned, but they keep
+    # ``first_due_at`` and ``unroutable_since`` until the attempt ends.
     ids = f"""SELECT id FROM (
         SELECT id, ROW_NUMBER() OVER (
                PARTITION BY queue, name, unroutable_since IS NULL ORDER BY COALESCE({since}), id) AS place
@@ -152,7 +170,7 @@ def _read_ranges(ranges: Sequence[_IndexRange], share: int, window: _TimeWindow,
          WHERE COALESCE({since}) IS NOT NULL
            AND due_at <= %s AND (lane IS NULL OR due_at > %s)
            AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
-    params = [*chain.from_iterable(each.params for each in ranges), window.end, window.lately]
+    params = [*chain.from_iterable(each.params for each in ranges), times.end, times.lately]
     jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
     columns = ("queue", "name", "first_due_at", "unroutable_since")
     return jobs.values_list(*columns, "pk")

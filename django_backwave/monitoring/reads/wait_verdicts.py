@@ -1,4 +1,4 @@
-"""The verdicts on waits that ``why()`` and the monitoring rules share, so that they can't disagree."""
+"""Decides whether and why a job has waited too long. ``why()`` and the monitoring rules share this logic."""
 
 import math
 from collections import Counter
@@ -22,20 +22,21 @@ from django_backwave.monitoring.reads import progress
 from django_backwave.reasons import Reason
 from django_backwave.store.reads.pauses import seconds_since
 
-#: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
-#: for its limit, and whether a worker can run it is unknown until its next start.
+#: An unroutable job under a limit stops counting as unroutable once it has been due for this many seconds.
+#: By then it is waiting for its limit, and only its next start will show whether a worker can run it.
 UNROUTABLE_IN_LANE_SECONDS = 30.0
 
 #: The number of longest-running jobs that are examined for progress.
 MAX_RUNNING_JOBS = 1_000
 
-#: The message code for each built-in job that is postponed during an outage, and so is never due for long.
+#: Maps the built-in jobs that deliver the outbox and publish to RabbitMQ to the reason code for their delay.
+#: During an outage these jobs are postponed repeatedly, so their due time doesn't show the delay.
 POSTPONED_JOB_CODES = {DELIVER: "undelivered", PUBLISH: "unsent"}
 
 
-def is_wait_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
-    """Whether a wait needs attention. ``moves`` means that the work causing the wait is making progress."""
-    is_stuck = not moves and waited > conf.threshold("max_standstill", queue)
+def is_wait_too_long(queue: str | None, waited: float, *, is_progressing: bool) -> bool:
+    """Whether a wait needs attention. ``is_progressing`` refers to the work that causes the wait."""
+    is_stuck = not is_progressing and waited > conf.threshold("max_standstill", queue)
     return is_stuck or waited > conf.threshold("max_due_age", queue)
 
 
@@ -53,9 +54,9 @@ def unserved_reason(workers: Sequence[Worker], queue: str, name: str) -> Reason 
 def busy_slots_reason(
     workers: Sequence[Worker], leases: Sequence[Any], at: datetime, *, stalled: Collection[UUID] = ()
 ) -> Reason | None:
-    """If these workers have no free slot, return a reason that names the job with the oldest slot.
+    """If these workers have no free slot, return a reason that names their longest-running job.
 
-    The ``stalled`` jobs come first, because the advice is to restart the named job's worker.
+    A job in ``stalled`` is named in preference, because the reason advises restarting that job's worker.
     """
     held = Counter(each.worker for each in leases)
     if any(each.free_slots(held[each.name]) for each in workers):
@@ -79,7 +80,7 @@ def no_progress_reasons(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job
     unlimited = [
         job
         for job in rows.order_by(timestamp_order("started_at"))[:MAX_RUNNING_JOBS]
-        # The row of a Celery task lacks its time limit.
+        # Skip Celery tasks with a time limit, which is in the task's definition and not in the job's row.
         if job.started_at
         and (job.schema != celery.SCHEMA or discovery.task_for_name(job.name).timeout is None)
     ]

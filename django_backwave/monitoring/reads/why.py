@@ -1,6 +1,6 @@
-"""Finds out why a job does not run, in the order in which a claim would be stopped.
+"""Finds out why a job does not run. Obstacles are reported in the order in which a claim would meet them.
 
-It reads no arguments, causes or messages, so everybody who may see a job may see the answer.
+It reads no arguments, causes or error messages, so everybody who may see a job may see the answer.
 """
 
 from collections.abc import Iterable, Iterator
@@ -78,7 +78,7 @@ STATEMENT_TIMEOUT_SECONDS = 2.0
 #: The maximum number of jobs that are counted.
 MAX_COUNTED = 10_000
 
-#: These reasons say that nothing blocks the job, which is false while SQLite's write lock is held.
+#: The codes of the reasons that say nothing blocks the job. They are dropped if SQLite's write lock is held.
 _UNBLOCKED_CODES = {"any-moment", "not-known"}
 
 
@@ -115,7 +115,7 @@ def collect_reasons(using: str) -> Iterator[list[Reason]]:
 
 
 def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
-    """Return the reasons of a job whose row has been read."""
+    """Return the reasons why this job is in its current state at the time ``at``."""
     return _JobExplainer(job, at, using).reasons()
 
 
@@ -192,7 +192,7 @@ class _JobExplainer:
         return self._explain_ended()
 
     def _with_long_wait_reason(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
-        """Yield ``reasons``, then the verdict on a long wait, unless a reason already calls for action."""
+        """Yield ``reasons``. If none of them calls for action, add one if the job has waited too long."""
         act = False
         for each in reasons:
             act |= each.act
@@ -202,21 +202,23 @@ class _JobExplainer:
 
     def _explain_long_wait(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        moves = partial(self._movement.is_queue_moving, job.queue)
+        queue_progresses = partial(self._movement.is_queue_moving, job.queue)
         is_long = partial(wait_verdicts.is_wait_too_long, job.queue)
         since = seconds_between(job.enqueued_at, self.at)
         if job.name in wait_verdicts.POSTPONED_JOB_CODES and is_long(
-            since, moves=moves(since, only_successes=True)
+            since, is_progressing=queue_progresses(since, only_successes=True)
         ):
             yield build_reason(wait_verdicts.POSTPONED_JOB_CODES[job.name], seconds=since)
         elif job.state == JobState.READY:
-            if is_long(seconds, moves=moves(seconds)):
+            if is_long(seconds, is_progressing=queue_progresses(seconds)):
                 yield build_reason("late", queue=job.queue, seconds=seconds)
-        elif is_long(seconds, moves=False):
+        elif is_long(seconds, is_progressing=False):
             for wait in lane_waits.wait_of_lane(job.queue, job.lane or "", self.at, using=self.using):
-                if wait.cause is WaitCause.FULL and is_long(seconds, moves=not wait.stands_still):
+                if wait.cause is WaitCause.FULL and is_long(seconds, is_progressing=not wait.stands_still):
                     yield replace(wait, age=seconds).full_limit_reason()
-                elif wait.cause is WaitCause.WORKERS and is_long(seconds, moves=moves(seconds)):
+                elif wait.cause is WaitCause.WORKERS and is_long(
+                    seconds, is_progressing=queue_progresses(seconds)
+                ):
                     yield build_reason("late", queue=job.queue, seconds=seconds)
 
     def _seconds_since(self, timestamp: datetime | None) -> float | None:
@@ -247,7 +249,10 @@ class _JobExplainer:
 
     @cached_property
     def _builtin_cause(self) -> str | None:
-        """The package's own message with which the job's cause begins, if any. The rest may be secret."""
+        """The standard message of this package with which the job's ``cause`` begins, or None.
+
+        The match is made in SQL, so that the rest of the cause, which may be sensitive, is never fetched.
+        """
         texts = (
             EXPIRED_CAUSE,
             HELD_BACK_CAUSE,
@@ -261,7 +266,7 @@ class _JobExplainer:
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
 
-    # Ended without a success.
+    # Jobs that were cancelled, dead-lettered or quarantined.
 
     def _explain_ended(self) -> Iterator[Reason]:
         job = self.job
@@ -285,7 +290,7 @@ class _JobExplainer:
             yield self._cancelled_reason() if job.state == JobState.CANCELLED else self._dead_letter_reason()
         if job.key is not None:
             other = generations.newest_unfinished(job.queue, job.key, using=self.using)
-            if other is not None and other.pk != job.pk:  # it may just have been requeued itself
+            if other is not None and other.pk != job.pk:  # this job itself may just have been requeued
                 yield build_reason("key-busy", job=str(other.pk))
             elif (key := generations.key_row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
                 yield self._newer_generation_reason(key)
@@ -306,20 +311,20 @@ class _JobExplainer:
         return build_reason("discarded/by" if actor else "discarded", actor=actor, seconds=seconds)
 
     def _cancelled_reason(self) -> Reason:
-        job, asked = self.job, self.job.cancel_requested_at
+        job, requested_at = self.job, self.job.cancel_requested_at
         expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
-        # A Celery task has its expiry in its message.
-        if asked is None and job.expires_at is None and self._builtin_cause == EXPIRED_CAUSE:
+        # An expired Celery task has no ``expires_at``, as the expiry is in its message. So check the cause.
+        if requested_at is None and job.expires_at is None and self._builtin_cause == EXPIRED_CAUSE:
             return build_reason("expired", seconds=self._seconds_since(job.finished_at))
-        if asked is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
+        if requested_at is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
             return found
-        if asked is None and self._is_past(job.expires_at):
+        if requested_at is None and self._is_past(job.expires_at):
             return build_reason("expired", seconds=self._seconds_since(job.expires_at))
-        # An older action belongs to a cancel that a requeue has undone.
+        # Ignore cancels from before the current cancel request: a requeue has undone those.
         actors = [
             each.actor
             for each in lookups.actions_on(job.pk, using=self.using)
-            if each.verb == "cancel" and asked and to_utc(each.at) >= to_utc(asked)
+            if each.verb == "cancel" and requested_at and to_utc(each.at) >= to_utc(requested_at)
         ]
         actor = actors[-1] if actors else None
         return build_reason(
@@ -372,29 +377,31 @@ class _JobExplainer:
         return [build_reason("waiting")]
 
     def _explain_sequence_wait(self) -> Iterator[Reason]:
-        """Yield a reason if the job has waited too long for the head of its sequence."""
+        """Yield a reason if the job has waited too long for an earlier job of its sequence."""
         own = Job.objects.using(self.using).filter(pk=self.job.pk)
         for wait in sequences.find_waits(own, self.at, most=1, using=self.using) if self.job.sequence else ():
-            moves = self._movement.is_blocker_moving(wait.head.job_id, wait.queue, wait.age)
+            is_progressing = self._movement.is_blocker_moving(wait.head.job_id, wait.queue, wait.age)
             is_excused = wait.is_excused(
                 self.at, read_pauses(names_of=discovery.name_and_aliases, using=self.using)
             )
-            if not is_excused and wait_verdicts.is_wait_too_long(wait.queue, wait.age, moves=moves):
+            if not is_excused and wait_verdicts.is_wait_too_long(
+                wait.queue, wait.age, is_progressing=is_progressing
+            ):
                 yield wait.reason()
 
     def _explain_key_wait(self) -> Iterator[Reason]:
-        """Yield a reason if an unpaused replacement has waited too long for an older job of its key."""
+        """Yield a reason if the job isn't paused and has waited too long for an older job with its key."""
         waits = (
             key_waits.waits_of_job(self.job.pk, self.at, using=self.using) if self.job.key is not None else []
         )
         if not waits or any(self._explain_pauses()):
             return
         for wait in waits:
-            moves = self._movement.is_blocker_moving(wait.older_id, wait.queue, wait.age)
-            if wait_verdicts.is_wait_too_long(wait.queue, wait.age, moves=moves):
+            is_progressing = self._movement.is_blocker_moving(wait.older_id, wait.queue, wait.age)
+            if wait_verdicts.is_wait_too_long(wait.queue, wait.age, is_progressing=is_progressing):
                 yield wait.reason()
 
-    # Running.
+    # Jobs that are running.
 
     def _explain_expired_lease(self) -> Iterator[Reason]:
         wording = "lease-lapsed" if self._workers else "lease-lapsed/alone"
@@ -402,11 +409,11 @@ class _JobExplainer:
             wording, worker=self.job.worker, seconds=self._seconds_since(self.job.lease_expires_at)
         )
         yield self._with_pending_cancel(explanation)
-        yield from self._explain_row_lock()  # the sweep skips a locked row
+        yield from self._explain_row_lock()  # workers can't take over an expired job while its row is locked
 
     def _explain_live_lease(self) -> Iterator[Reason]:
         explanation = self._running_reason()
-        # An unroutable job is claimed again before each hand-back.
+        # A job that is claimed but not started may be one that workers keep claiming and returning.
         if explanation.code in ("claimed", "runner-starting"):
             yield from self._explain_hand_back()
         yield self._with_pending_cancel(explanation) if explanation.code == "worker-silent" else explanation
@@ -440,7 +447,7 @@ class _JobExplainer:
             return build_reason(code, worker=job.worker)
         return build_reason("running", worker=job.worker, seconds=self._seconds_since(job.started_at))
 
-    # Ready.
+    # Jobs that are ready.
 
     def _explain_ready(self) -> Iterator[Reason]:
         obstacle = None
@@ -457,7 +464,8 @@ class _JobExplainer:
 
     def _explain_not_due(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.at, self.job.due_at)
-        # Don't report a handed-back job as "due later": the advice to run it now wouldn't help.
+        # A job that a worker has returned to the queue is briefly postponed. Don't report that as "due
+        # later", because the advice for that reason, to run the job now, wouldn't help.
         if seconds <= (MAX_UNROUTABLE_DELAY if job.unroutable_since or job.first_due_at else 0):
             return
         last, due = self._last_attempt(), partial(build_reason, until=job.due_at, seconds=seconds)
@@ -538,7 +546,7 @@ class _JobExplainer:
                 "behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more
             )
         is_explained = bool(busy or ahead.value)
-        # Checked first, to skip the queries of ``queue_preferred_to`` unless a worker uses --strict.
+        # Test for --strict workers first, because ``find_preferred_queue`` runs several queries.
         is_strict = any(each.queues_before(self.job.queue) for each in self._capable_workers)
         if is_strict and (preferred := self._movement.queue_preferred_to(self.job.queue)):
             yield build_reason("strict-order", queue=preferred)

@@ -1,4 +1,4 @@
-"""Finds the jobs that latches connect to one job, and the depth of each in the workflow."""
+"""Finds all jobs that are connected to one job as parents or children, and each job's depth among them."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -12,7 +12,8 @@ from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_select
 from django_backwave.store.latches.queries import BATCH_SIZE, is_ordering_latch
 
-#: The search stops at this many jobs or after this many seconds, because a chain costs a statement per job.
+#: The search stops at this many jobs, or after this many seconds. The time limit is for long chains of jobs,
+#: which need one statement per job.
 MAX_JOBS = 30_000
 MAX_SEARCH_SECONDS = 2.0
 
@@ -31,9 +32,9 @@ class Workflow:
         self._search(using)
 
     def _search(self, using: str) -> None:
-        end, asked, before = clock.monotonic() + MAX_SEARCH_SECONDS, set[IntJobId](), list[UUID]()
-        while level := [UUID(int=each) for each in self._ids - asked]:
-            asked |= self._ids
+        end, searched, before = clock.monotonic() + MAX_SEARCH_SECONDS, set[IntJobId](), list[UUID]()
+        while level := [UUID(int=each) for each in self._ids - searched]:
+            searched |= self._ids
             for batch in batched(level, BATCH_SIZE):
                 latches = _select_latches(batch, before, most=MAX_JOBS, using=using)
                 for parent, child in ((parent.int, child.int) for parent, child in latches):
@@ -43,7 +44,8 @@ class Workflow:
                 if max(len(latches), len(self._ids)) >= MAX_JOBS or (latches and clock.monotonic() > end):
                     self.is_cut = True
                     return
-            # Exclude these next time, so that many siblings don't re-read the latches to their few relatives.
+            # Let the next level's queries skip the latches of up to ten jobs of this level, which are already
+            # read. Otherwise thousands of children would each read the latch to their one parent again.
             before = level[:10]
 
     def depths(self) -> dict[IntJobId, int]:
