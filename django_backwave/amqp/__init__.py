@@ -2,7 +2,7 @@
 
 - Outgoing: ``publishing.py`` checks a message with ``outgoing_validation.py`` and enqueues a job to send it.
   ``sending.py`` has that job, and ``sequences.py`` the job for ordered messages. ``add_on.py`` gives a worker
-  its link to RabbitMQ, which jobs find through ``current_link.py``.
+  its connection to RabbitMQ (the *link*), which jobs find through ``current_link.py``.
 - Incoming: ``receivers.py`` has ``@on_message``, and ``consuming/`` is the process that calls those handlers.
   ``incoming.py`` has ``Message``, ``handler_validation.py`` checks the handlers, and ``duplicates.py`` logs
   the duplicates that are skipped.
@@ -23,7 +23,10 @@ __all__ = ["Message", "apublish", "on_message", "publish", "publish_many"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name on first use. They need the models, and ``first_time.py`` must load without."""
+    """Import a public name on first use.
+
+    These names need Django's models, but ``first_time.py`` in this package must be importable before those.
+    """
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = {"Message": "incoming", "on_message": "receivers"}.get(name, "publishing")
@@ -32,5 +35,5 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """List the public names too, loaded or not."""
+    """List the module's attributes, including the public names that have not been imported yet."""
     return sorted({*__all__, *globals()})

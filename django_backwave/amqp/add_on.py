@@ -1,4 +1,4 @@
-"""Gives a worker its link to RabbitMQ, and runs the maintenance tasks for messages."""
+"""Gives a worker its connection to RabbitMQ, and runs the maintenance tasks for messages."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,36 +14,37 @@ from django_backwave.worker.add_on import AddOn, SweepResult
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
-#: How long a draining worker waits for RabbitMQ at startup. Without the link it sends no messages.
+#: How long a worker with ``--drain`` waits at startup for its RabbitMQ connection. Without the wait, it could
+#: exit before it has sent any message.
 DRAIN_CONNECT_TIMEOUT_SECONDS = 10.0
 
-#: The time between two searches for sequences without a flush job. Their messages wait until then.
+#: How often a worker looks for message sequences that have unsent messages but no job to send them.
 REVIVE_INTERVAL_SECONDS = 60.0
 
 
 class MessagesAddOn(AddOn):
-    """Owns the link, which triggers a heartbeat whenever RabbitMQ becomes unavailable or available again."""
+    """Owns the worker's RabbitMQ connection. A change in its availability triggers an immediate heartbeat."""
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
         self._link = link_from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
-        self._revive_cursor = ""  # where the next search for sequences without a flush begins
+        self._revive_cursor = ""  # the sequence name after which the next search for unsent messages begins
         self._revive_at = clock.monotonic() + REVIVE_INTERVAL_SECONDS * clock.random()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Let this process's jobs send over the link."""
+        """Make the RabbitMQ connection available to this process's jobs while the worker runs."""
         with current_link.use_link(self._link):
             yield
 
     def start(self) -> None:
-        """Connect, if the worker sends messages."""
+        """Connect to RabbitMQ, if the worker serves the queue whose jobs send messages."""
         if self.runtime.options.serves(MESSAGES):
             self._link.open(wait=DRAIN_CONNECT_TIMEOUT_SECONDS if self.runtime.options.drain else 0.0)
 
     def sweep(self) -> SweepResult:
-        """Periodically enqueue a flush job for the sequences that have lost theirs."""
+        """Periodically enqueue a sending job for each message sequence that has messages but no such job."""
         if clock.monotonic() >= self._revive_at:
             self._revive_at = clock.monotonic() + REVIVE_INTERVAL_SECONDS
             self._revive_cursor = sequences.enqueue_missing_flushes(
@@ -56,17 +57,20 @@ class MessagesAddOn(AddOn):
         return inbox.prune(keep=self._keep_received, using=self.runtime.using) >= inbox.PRUNE_BATCH_SIZE
 
     def closed_queues(self) -> set[str]:
-        """Close the queue ``messages`` while RabbitMQ is unavailable: its jobs would only waste slots."""
+        """Stop claiming from the queue ``messages`` while RabbitMQ is down: its jobs would waste slots."""
         return {MESSAGES} if self._link.away_since else set()
 
     def announced(self) -> dict[str, Any]:
-        """Return for how long RabbitMQ has been unavailable, if it is."""
+        """Return for how many seconds RabbitMQ has been unavailable, if it is, for the worker's row."""
         since = self._link.away_since
         return {"link_away_for": clock.monotonic() - since} if since else {}
 
 
 def link_from_settings(changed: Callable[[], None]) -> current_link.Link:
-    """Return a link that calls ``changed`` when RabbitMQ becomes unavailable or available again."""
+    """Return the link that sends to the configured RabbitMQ, or one that always fails if none is configured.
+
+    The link calls ``changed`` whenever RabbitMQ becomes unavailable or available again.
+    """
     if (broker := configured_broker()) is None:
         return current_link.Link(changed)
     from django_backwave.amqp.rabbit.link import RabbitLink

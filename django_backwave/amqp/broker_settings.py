@@ -30,7 +30,7 @@ class Broker:
 
 
 def configured_broker() -> Broker | None:
-    """Return the broker of the settings, if they have one. Raises ImproperlyConfigured."""
+    """Parse ``BACKWAVE["RABBITMQ"]``, and return None if it is not set. Raises ImproperlyConfigured."""
     given = conf.value("RABBITMQ")
     if given is None:
         return None

@@ -13,7 +13,8 @@ from typing import NamedTuple
 #: The most bytes that a body may decompress to. A few kilobytes of gzip can hold gigabytes.
 MAX_DECOMPRESSED_BYTES = 64 * 2**20
 
-#: Keyed by HTTP's names. On reading, both formats are accepted under any name, because senders mix them up.
+#: The compression function for each ``content_encoding`` name. Decompression ignores the name and detects
+#: the format, because senders mix the names up.
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": lambda data: gzip.compress(data, mtime=0),
     "x-gzip": lambda data: gzip.compress(data, mtime=0),
@@ -36,14 +37,17 @@ _IDENTITY_ENCODINGS = (
     "xml",
 )
 
-#: Python has codecs of these names, but they are not charsets, and some take quadratic time.
+#: Python codecs that are refused as a message's charset: they are not charsets, and some take quadratic time.
 _NON_CHARSET_CODECS = ("idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape")
 
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([^"';\s]*)""", re.IGNORECASE)
 
 
 class Declared(NamedTuple):
-    """The charset, the compressions in the order of their use, and the unknown encodings of a message."""
+    """How a message says that its body is encoded.
+
+    ``packed`` has the compressions in the order of their use, and ``unknown`` any unrecognized encodings.
+    """
 
     charset: str
     packed: tuple[str, ...]
@@ -52,7 +56,10 @@ class Declared(NamedTuple):
 
 @lru_cache(maxsize=256)  # nearly all messages have the same values
 def parse_content_properties(content_type: str, content_encoding: str) -> Declared:
-    """Parse both properties. kombu puts the charset in the second, and Spring writes ``gzip:UTF-8`` there."""
+    """Return the charset and the compressions that a message's two content properties declare.
+
+    ``content_encoding`` may name a charset too: kombu puts it there, and Spring writes ``gzip:UTF-8``.
+    """
     words = [word.strip().lower() for word in re.split("[,:]", content_encoding)]
     others = [word for word in words if word not in (*COMPRESSORS, *_IDENTITY_ENCODINGS) and "/" not in word]
     charsets = [word for word in others if _find_codec(word)]
@@ -80,10 +87,10 @@ def _require_codec(charset: str) -> str:
     return codec
 
 
-def encode_and_compress(text: str, how: Declared) -> bytes:
+def encode_and_compress(text: str, declared: Declared) -> bytes:
     """Encode a string in the declared charset, and apply the declared compressions."""
-    data = text.encode(_require_codec(how.charset))
-    for name in how.packed:
+    data = text.encode(_require_codec(declared.charset))
+    for name in declared.packed:
         data = COMPRESSORS[name](data)
     return data
 
@@ -119,8 +126,9 @@ def _inflate(data: bytes) -> bytes:
 def decode_text(data: bytes, charset: str) -> str:
     """Decode uncompressed bytes to a string, without a byte order mark."""
     codec = _require_codec(charset)
-    if codec == "ascii":  # many senders declare ASCII for any text
+    if codec == "ascii":  # read it as UTF-8, because many senders declare ASCII for any text
         codec = "utf-8"
     elif codec in ("utf-16", "utf-32") and not data.startswith((b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff")):
-        codec += "-be" if data.startswith(b"\0") else "-le"  # guess: Java and .NET differ without a BOM
+        # Without a byte order mark, guess the byte order: Java writes big-endian, and .NET little-endian.
+        codec += "-be" if data.startswith(b"\0") else "-le"
     return data.decode(codec).removeprefix("\ufeff")

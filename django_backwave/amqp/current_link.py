@@ -1,4 +1,7 @@
-"""Holds the *link* over which this process sends to RabbitMQ. A worker sets it; ``run_jobs()`` fakes it."""
+"""Holds this process's *link*: the object through which jobs send messages to RabbitMQ.
+
+A worker installs the real link, and the test helper ``run_jobs()`` installs a fake.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -11,20 +14,20 @@ from django_backwave.store.database import clock
 
 logger = get_logger("rabbitmq")
 
-#: For each message: None if it was confirmed and routed, or else the error.
+#: The result of sending each message: None if RabbitMQ confirmed and routed it, or else the error.
 type SendResults = list[Exception | None]
 
 
 class Link:
-    """The base class, and the link of a process without a broker. ``rabbit/link.py`` has the real one.
+    """Sends messages to RabbitMQ. This base class is used if no broker is configured, and fails each send.
 
-    This link counts as unavailable only after a message has needed it, because a project may have its own
-    queue named ``messages``.
+    It reports an outage only after a job has tried to send. An outage stops the claims from the job queue
+    ``messages``, and a project without RabbitMQ may use that queue name for its own jobs.
     """
 
     def __init__(self, changed: Callable[[], None] = lambda: None) -> None:
         self._changed = changed
-        self.away_since: float | None = None  # by the monotonic clock
+        self.away_since: float | None = None  # the monotonic time at which RabbitMQ became unavailable
 
     def open(self, *, wait: float = 0.0) -> None:
         """Begin to connect, and wait up to ``wait`` seconds for the result of the first try."""
@@ -33,7 +36,10 @@ class Link:
         """End the connection."""
 
     def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> SendResults:
-        """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
+        """Send messages, and wait up to ``within`` seconds for RabbitMQ to confirm them.
+
+        ``waits`` is called regularly during the wait, and may raise to end it.
+        """
         error = BrokerUnavailable("BACKWAVE['RABBITMQ'] is not set in this worker")
         if self.away_since is None:
             self._mark_unavailable(error)
@@ -49,13 +55,13 @@ _link: Link | None = None
 
 
 def current() -> Link:
-    """Return this process's link."""
+    """Return the link through which this process sends to RabbitMQ."""
     return _link or Link()
 
 
 @contextmanager
 def use_link(link: Link) -> Iterator[None]:
-    """Make a link the current one, and close it afterwards."""
+    """Send this process's messages through ``link`` during the block, and close the link afterwards."""
     global _link
     before, _link = _link, link
     try:
@@ -66,7 +72,7 @@ def use_link(link: Link) -> Iterator[None]:
 
 
 def _forget_link_after_fork() -> None:
-    """A forked child inherits the link but not the link's thread, and would wait for that thread in vain."""
+    """Drop the link in a forked child: its connection thread is not copied, so a send would hang."""
     global _link
     _link = None
 

@@ -20,12 +20,12 @@ class Duplicate(NamedTuple):
     digest: int
 
 
-def record(queue: str, copies: Sequence[Duplicate], *, using: str) -> None:
+def record(queue: str, duplicates: Sequence[Duplicate], *, using: str) -> None:
     """Compare duplicates with their originals, count them, and log each."""
-    first = _digests_of_originals({each.row for each in copies}, using)
-    differs = [first.get(each.row, each.digest) != each.digest for each in copies]
+    first = _digests_of_originals({each.row for each in duplicates}, using)
+    differs = [first.get(each.row, each.digest) != each.digest for each in duplicates]
     tally.count_broker_copies(queue, same=differs.count(False), different=differs.count(True), using=using)
-    for copy, is_different in zip(copies, differs, strict=True):
+    for copy, is_different in zip(duplicates, differs, strict=True):
         if is_different:
             logger.warning(
                 "action=copy_differs queue=%s message=%s: it is left out, although its body, type or routing "
@@ -42,7 +42,7 @@ def _digests_of_originals(rows: Collection[UUID], using: str) -> dict[UUID, int]
     """Return the digests of the original messages, whether those were applied or are still in their jobs."""
     found = inbox.digests(rows, using=using)
     for row, job in inbox.handed_over_jobs({*rows} - found.keys(), using=using).items():
-        with suppress(LookupError, TypeError, ValueError, AttributeError):  # the job was edited by hand
-            apart = (job.headers or {}).get(PROPERTIES, {})
-            found[row] = Message.from_stored(job.payload["args"][0], apart).digest()
+        with suppress(LookupError, TypeError, ValueError, AttributeError):  # skip a job with corrupted data
+            properties = (job.headers or {}).get(PROPERTIES, {})
+            found[row] = Message.from_stored(job.payload["args"][0], properties).digest()
     return found

@@ -23,10 +23,11 @@ _LAZY_FUNCTION_TESTS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction
 
 _LAZY_RESULT_TYPES = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
 
-#: A decorator that uses such a name may run the coroutine itself, as with asyncio.run or async_to_sync.
+#: A decorator whose code uses a name that matches this, such as ``asyncio.run`` or ``async_to_sync``, may run
+#: a coroutine itself. So an async handler under such a decorator is not rejected.
 _COROUTINE_RUNNER_NAME = re.compile("run|sync", re.IGNORECASE)
 
-#: The most layers of decorators that are unwrapped. A mock would have infinitely many.
+#: The most layers of decorators that are unwrapped. Without a limit, unwrapping a mock would never end.
 _MAX_DECORATOR_DEPTH = 50
 
 
@@ -68,7 +69,7 @@ def _unwrap_decorators(function: Any) -> Iterator[Any]:
 
 
 def _may_run_coroutines(layer: Any) -> bool:
-    """Guess whether a decorator runs coroutines. ``reject_lazy_result`` catches a wrong guess later."""
+    """Guess whether a decorator runs coroutines. A wrong guess is caught when the handler returns."""
     names = layer.__code__.co_names if inspect.isfunction(layer) else ()
     return any(map(_COROUTINE_RUNNER_NAME.search, names)) or any(
         isinstance(each, AsyncToSync) for each in _closure_values(layer)

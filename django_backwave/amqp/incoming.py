@@ -1,4 +1,4 @@
-"""An incoming message. It is the same in a consumer and in the job that the message may become."""
+"""``Message``: an incoming message as handlers get it, either from the consumer or in a retry job."""
 
 import math
 from base64 import b64decode, b64encode
@@ -16,14 +16,15 @@ from django_backwave.core.bridge import is_json
 from django_backwave.core.jsontext import decode_json
 from django_backwave.logs import warn_once
 
-#: The fields stored in a job's argument. Workers of 0.2.0 refuse any others there, so those go in a header.
+#: When a message is stored as a job, the first fields go into the job's argument. The others go into a job
+#: header, because workers of release 0.2.0 would reject them in the argument.
 _ARGUMENT_FIELDS = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
 _HEADER_FIELDS = ("content_encoding", "reply_to", "app_id", "timestamp")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
-    """What a handler of ``@on_message`` gets. A property that the sender has not set is empty."""
+    """The message that an ``@on_message`` handler gets. Properties that the sender has not set are empty."""
 
     id: str = ""
     raw: bytes = field(default=b"", repr=False)
@@ -76,11 +77,14 @@ class Message:
         return declared
 
     def digest(self) -> int:
-        """Return a hash that true duplicates share. It excludes the headers, which may change on a resend."""
+        """Return a hash of the body, type and routing key, to check that a duplicate matches its original.
+
+        The headers are left out, because they may change when a message is resent.
+        """
         data = self.raw
         with suppress(ValueError):
-            # Hash the decompressed body, because gzip includes a timestamp. Decompress a copy of the message,
-            # or the cached bodies of a whole batch would stay in memory.
+            # Hash the decompressed body, because gzip output includes a varying timestamp. Decompress it
+            # on a copy of the message, so that the large result is not cached on this one.
             data = replace(self).unpacked if self._declared.packed else data
         kind = f"{self.routing_key}\0{self.type}\0".encode(errors="surrogatepass")
         return int.from_bytes(blake2b(kind + data, digest_size=8).digest(), signed=True)
@@ -94,15 +98,15 @@ class Message:
         return values | {"base64": b64encode(self.raw).decode()}
 
     def stored_apart(self) -> dict[str, str]:
-        """Return the non-empty properties that ``stored`` leaves out."""
+        """Return the non-empty properties that are stored in a job's header, and not in its argument."""
         return {name: as_json(value) for name in _HEADER_FIELDS if (value := getattr(self, name))}
 
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any], apart: Mapping[str, Any]) -> Self:
-        """Rebuild a message from the results of ``stored`` and ``stored_apart``."""
+    def from_stored(cls, stored: Mapping[str, Any], properties: Mapping[str, Any]) -> Self:
+        """Rebuild a message from a job's argument (``stored``) and the properties in the job's header."""
         values = {
             name: each
-            for name, each in {**stored, **apart}.items()
+            for name, each in {**stored, **properties}.items()
             if name in _ARGUMENT_FIELDS + _HEADER_FIELDS
         }
         if "timestamp" in values:

@@ -30,7 +30,7 @@ MAX_HEADER_DEPTH = 10
 #: RabbitMQ refuses a longer expiration.
 LONGEST_EXPIRATION = timedelta(days=3650)
 
-#: RabbitMQ's direct reply-to. A requester gives this name, and the receiver gets a name that starts with it.
+#: The pseudo-queue of RabbitMQ's "direct reply-to" feature. The routing keys of such replies start with it.
 _DIRECT_REPLY = "amq.rabbitmq.reply-to"
 
 
@@ -63,7 +63,8 @@ def validate_message(id: str, exchange: Any, routing_key: Any, body: Any, shared
     )
     fields = shared | _encode_body(body, shared.get("content_type", JSON), shared.get("content_encoding", ""))
     if not exchange and routing_key.startswith(f"{_DIRECT_REPLY}."):
-        fields["mandatory"] = False  # RabbitMQ 3 returns such a reply although it has delivered it
+        # RabbitMQ 3 reports a mandatory direct reply as unroutable even after delivering it.
+        fields["mandatory"] = False
     return Outbound(id, exchange, routing_key, **fields)
 
 
@@ -75,7 +76,7 @@ def body_bytes(message: Outbound) -> bytes:
         return content.encode_and_compress(
             message.body, content.parse_content_properties(message.content_type, message.content_encoding)
         )
-    except ValueError:  # only release 0.2 stored such a text, and it sent every text as UTF-8
+    except ValueError:  # only release 0.2 stored text that doesn't fit its charset, and it always sent UTF-8
         logger.warning(
             "action=charset_ignored message=%s content_type=%r: the charset is unknown or can't hold the "
             "text, which is sent as UTF-8",

@@ -19,7 +19,7 @@ from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 
-#: The messages of one job are all in flight together.
+#: The most messages that one job sends. It sends them all before it waits for RabbitMQ's confirms.
 MAX_MESSAGES_PER_JOB = 1_000
 
 #: The bytes that a job's payload needs in addition to its messages.
@@ -86,7 +86,8 @@ def publish(
             job = builtin_jobs.new_job(send, [message.stored()], id=id, headers=job_headers)
             builtin_jobs.insert([job], enqueuing, using=using)
             enqueuing.receipt(id)
-        else:  # one flush sends the messages of many traces, so each message stores its own trace
+        else:
+            # One job sends a sequence's messages from many requests, so store the trace headers per message.
             stored = with_trace_headers(message, decode_json(job_headers or "{}")).stored()
             outgoing.append(
                 sequence, stored, sequences.new_flush_job(sequence, headers=job_headers), using=using
@@ -128,13 +129,13 @@ def publish_many(
     """
     with EnqueueTracker() as enqueuing:
         using, shared = _choose_database(using), outgoing_validation.validate_properties(properties)
-        parts = [_assign_message_ids(part, new_id()) for part in _split_into_jobs(messages, shared)]
-        if parts:
-            job_headers = hooks.headers_for(send, len(parts))
-            jobs = [builtin_jobs.new_job(send, part, id=id, headers=job_headers) for id, part in parts]
+        groups = [_assign_message_ids(group, new_id()) for group in _split_into_jobs(messages, shared)]
+        if groups:
+            job_headers = hooks.headers_for(send, len(groups))
+            jobs = [builtin_jobs.new_job(send, group, id=id, headers=job_headers) for id, group in groups]
             builtin_jobs.insert(jobs, enqueuing, using=using)
             enqueuing.receipt(jobs[0].id)
-    return [message["id"] for _, part in parts for message in part]
+    return [message["id"] for _, group in groups for message in group]
 
 
 def _choose_database(using: str | None) -> str:
@@ -143,22 +144,22 @@ def _choose_database(using: str | None) -> str:
 
 def _split_into_jobs(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:
     """Validate the messages, and yield them in groups that each fit into one job."""
-    part: list[Outbound] = []
-    most, size = conf.size_in_bytes("MAX_PAYLOAD"), _PAYLOAD_OVERHEAD_BYTES
+    group: list[Outbound] = []
+    max_bytes, size = conf.size_in_bytes("MAX_PAYLOAD"), _PAYLOAD_OVERHEAD_BYTES
     for number, given in enumerate(messages):
         try:
             message = _validate_tuple(given, shared)
-            needed = _check_size(message, most)
+            needed = _check_size(message, max_bytes)
         except InvalidMessage as error:
             error.add_note(f"It is number {number} of the messages, counted from 0.")
             raise
-        if part and (len(part) == MAX_MESSAGES_PER_JOB or size + needed > most):
-            yield part
-            part, size = [], _PAYLOAD_OVERHEAD_BYTES
-        part.append(message)
+        if group and (len(group) == MAX_MESSAGES_PER_JOB or size + needed > max_bytes):
+            yield group
+            group, size = [], _PAYLOAD_OVERHEAD_BYTES
+        group.append(message)
         size += needed
-    if part:
-        yield part
+    if group:
+        yield group
 
 
 def _validate_tuple(given: Any, shared: dict[str, Any]) -> Outbound:
@@ -170,18 +171,18 @@ def _validate_tuple(given: Any, shared: dict[str, Any]) -> Outbound:
     )
 
 
-def _assign_message_ids(part: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, Any]]]:
+def _assign_message_ids(group: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, Any]]]:
     text = str(id)
-    return id, [message.stored() | {"id": f"{text}:{number}"} for number, message in enumerate(part)]
+    return id, [message.stored() | {"id": f"{text}:{number}"} for number, message in enumerate(group)]
 
 
-def _check_size(message: Outbound, most: int) -> int:
+def _check_size(message: Outbound, max_bytes: int) -> int:
     """Return the bytes that a message takes in a job's payload. Raises InvalidMessage if it is too large."""
     size = len(encode_json(message.stored()).encode()) - len(message.id) + _MESSAGE_ID_BYTES
-    if size + _PAYLOAD_OVERHEAD_BYTES > most:
+    if size + _PAYLOAD_OVERHEAD_BYTES > max_bytes:
         raise InvalidMessage(
             f"The message for {short_repr(message.routing_key)} takes {size + _PAYLOAD_OVERHEAD_BYTES:,} "
-            f"bytes, more than {most:,}. Store the data elsewhere and send its key, "
+            f"bytes, more than {max_bytes:,}. Store the data elsewhere and send its key, "
             "or raise BACKWAVE['MAX_PAYLOAD']."
         )
     return size

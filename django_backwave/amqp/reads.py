@@ -1,4 +1,4 @@
-"""Reads the state of the messages to RabbitMQ. Every read is bounded."""
+"""Reads the status of outgoing messages, for monitoring. Each query reads a limited number of rows."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -23,7 +23,7 @@ from django_backwave.store.reads.queues import MAX_COUNT, count_up_to
 
 MAX_ROWS_PER_READ = 1_000
 
-#: The most reads in one search for sequences without a flush.
+#: The most queries in one search for message sequences that have no job to send them.
 MAX_READS_PER_SEARCH = 10
 
 #: The most stuck sequences that are listed.
@@ -32,7 +32,7 @@ MAX_LISTED_STUCK = 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OldestUnsent:
-    """The message or delivery that has waited longest, and the job that is to send it."""
+    """The age in seconds of the oldest unsent message or delivery, and the job that will send it."""
 
     age: float
     job_id: UUID | None
@@ -51,7 +51,8 @@ class StuckSequence:
 class MessagesStatus:
     """The metrics about messages that ``backwave_status`` shows.
 
-    ``dead_lettered`` is by job name, and then by error class. ``copies`` is by broker queue.
+    ``dead_lettered`` has counts by job name and then by error class. ``copies`` has the counts of skipped
+    duplicates by broker queue.
     """
 
     in_sequences: int
@@ -82,7 +83,8 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
 def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> OldestUnsent | None:
     """Return the oldest ready job with this name, which must be that of a built-in job.
 
-    This reads both ends of the queue, because a job that was postponed is due last.
+    In a long queue, both the first and the last jobs by due time are read: an old job that was postponed is
+    at the end.
     """
     found = []
     ready = ready_jobs(using).filter(queue=queue, priority=0)
@@ -115,9 +117,9 @@ def broker_outage_seconds(workers: Sequence[Worker], at: datetime) -> float | No
     return min(_age_in_seconds(each, at) for each in since) if since and all(since) else None
 
 
-def why_unsent(job: Job, able: Sequence[Worker], at: datetime, *, using: str) -> Iterator[Reason]:
-    """Yield what keeps a job of the queue ``messages`` from sending."""
-    if (seconds := broker_outage_seconds(able, at)) is not None:
+def why_unsent(job: Job, workers: Sequence[Worker], at: datetime, *, using: str) -> Iterator[Reason]:
+    """Yield the reasons why a job has not sent its messages: a RabbitMQ outage, or a stuck sequence."""
+    if (seconds := broker_outage_seconds(workers, at)) is not None:
         yield build_reason("link-away", seconds=seconds)
     if job.name == FLUSH:
         row = outgoing.first_message((job.key or "").removeprefix(SEQUENCE), using=using)
@@ -135,7 +137,10 @@ def stuck_reason(stuck: StuckSequence) -> Reason:
 
 
 def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[str], str]:
-    """Return old sequences that no unfinished job will send, and the ``after`` of the next search."""
+    """Return the names of the sequences that have old messages but no unfinished job to send them.
+
+    The search starts after the sequence named ``after``. The second result is where to start the next search.
+    """
     found: list[str] = []
     for _ in range(MAX_READS_PER_SEARCH):
         rows = Outgoing.objects.using(using).filter(sequence__gt=after).order_by("sequence", "pk")

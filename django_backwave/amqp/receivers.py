@@ -36,7 +36,8 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
 
-#: The header of a job whose handler has given up in the consumer: the job's id, a reason and a traceback.
+#: If a handler raises GiveUp in the consumer, the message's job gets this header, so that a worker
+#: dead-letters the job. It holds the job's id, the reason and the traceback.
 _GAVE_UP_HEADER = "backwave-gave-up"
 
 type Handler = Callable[[Message], object]
@@ -79,10 +80,10 @@ class Receiver:
         )
 
     def build_job(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
-        """Return the job that takes over a message. The job's key prevents duplicates.
+        """Build the job in which workers retry a failed message. Its key keeps duplicates from getting jobs.
 
-        With ``gave_up``, the job's first attempt raises that GiveUp again without calling the handler. So a
-        worker makes the dead letter, with the same signals, reaction and metrics as for any other.
+        With ``gave_up``, the job's first attempt raises that GiveUp again without calling the handler. The
+        job is then dead-lettered by a worker, with the same signals, reaction and metrics as any other job.
         """
         window = conf.seconds_or_none("KEEP_RECEIVED") or Window.FOREVER
         names = frozenset([self.task.job_name])
@@ -100,13 +101,16 @@ class Receiver:
 
 
 def job_headers_for(message: Message) -> dict[str, Any]:
-    """Return the headers for a message's job. The sender's are left out, because hooks trust job headers."""
-    apart = message.stored_apart()
-    return {**trace_headers_in(message.headers), **({PROPERTIES: apart} if apart else {})}
+    """Return the headers for a message's job: the trace context, and some of the message's properties.
+
+    The sender's other headers are not copied, because hooks trust what they find in a job's headers.
+    """
+    properties = message.stored_apart()
+    return {**trace_headers_in(message.headers), **({PROPERTIES: properties} if properties else {})}
 
 
 def _copy_message(message: Message) -> Message:
-    """Return a copy: a handler may change what it gets, and be called again after a rollback."""
+    """Copy a message for its handler, which may modify it, and may be called again after a rollback."""
     return replace(message, headers=deepcopy(message.headers) if message.headers else {})
 
 
@@ -114,7 +118,7 @@ _receivers: dict[str, Receiver] = {}
 
 
 def declared() -> dict[str, Receiver]:
-    """Return the receivers by their broker queues."""
+    """Return all ``@on_message`` handlers that have been declared, by the name of their broker queue."""
     return dict(sorted(_receivers.items()))
 
 
@@ -189,7 +193,9 @@ def _make_receive_job(queue: str) -> Callable[[JobContext, dict[str, Any]], str]
         _raise_if_consumer_gave_up(context)
         receiver = _receivers[queue]
         message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
-        del stored  # error trackers send this frame's variables; unlike this dict, a Message hides its body
+        # Keep the message's body out of error reports, which include this frame's local variables. The repr
+        # of a ``Message`` omits the body, but that of this dict doesn't.
+        del stored
         id = receiver.id_of(message)
         row, digest = receiver.received_id(id), message.digest()
         if not inbox.remember({row: digest}, using=context.database):
@@ -203,7 +209,10 @@ def _make_receive_job(queue: str) -> Callable[[JobContext, dict[str, Any]], str]
 
 
 def _raise_if_consumer_gave_up(context: JobContext) -> None:
-    """Repeat the consumer's GiveUp. Not after a requeue or in a copy of the job: those call the handler."""
+    """If the handler raised GiveUp in the consumer, raise it again in the job, to dead-letter the job.
+
+    After a requeue, or in a copy of the job, nothing is raised, so the handler runs.
+    """
     match context.headers.get(_GAVE_UP_HEADER):
         case [job_id, reason, traceback] if job_id == str(context.job_id):
             if not any(each.outcome == AttemptOutcome.FAILED.value for each in context._earlier()):

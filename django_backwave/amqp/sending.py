@@ -19,16 +19,20 @@ CONFIRM_TIMEOUT_SECONDS = 30.0
 MAX_SNOOZE_SECONDS = 300.0
 
 
-def with_trace_headers(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
+def with_trace_headers(message: Outbound, job_headers: Mapping[str, Any]) -> Outbound:
     """Return a message with the trace headers of its job, unless the caller has already set a trace."""
-    if not of_job or not (trace := trace_headers_in(of_job)) or trace_headers_in(message.headers or {}):
+    if (
+        not job_headers
+        or not (trace := trace_headers_in(job_headers))
+        or trace_headers_in(message.headers or {})
+    ):
         return message
     return message._replace(headers={**trace, **(message.headers or {})})
 
 
 @builtin_job(PUBLISH, MESSAGES, max_attempts=20, backoff=Backoff(cap=600))
 def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
-    """Send messages together. If only some get through, new jobs take the others under the same ids."""
+    """Send messages to RabbitMQ. If only some succeed, enqueue new jobs for the rest, with the same ids."""
     outbound = [with_trace_headers(Outbound(**each), context.headers) for each in messages]
     answers = current_link.current().send(
         outbound, within=CONFIRM_TIMEOUT_SECONDS, waits=context.raise_if_stopped
@@ -46,7 +50,7 @@ def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     if len(messages) == 1:
         raise failed[0][1]
     refused = [[message] for message, error in failed if not isinstance(error, BrokerUnavailable)]
-    jobs = [new_job(send, part, headers=context._claimed.headers) for part in (*refused, later) if part]
+    jobs = [new_job(send, group, headers=context._claimed.headers) for group in (*refused, later) if group]
     with context.atomic() as done:
         enqueue.insert_many(jobs, using=context.database)
         done.output = {"confirmed": len(messages) - len(failed), "left_to_new_jobs": len(failed)}

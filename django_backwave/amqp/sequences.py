@@ -1,7 +1,8 @@
 """The *flush*: the job that sends a sequence's messages, each after the previous one was confirmed.
 
-A flush never snoozes and never fails. If it can't continue, it enqueues one successor and ends. A snoozed
-flush would count as started, so each further publish would enqueue another.
+A flush never snoozes and never fails. If it can't continue, it enqueues a new flush for later and ends. The
+reason is that the flush's key only prevents duplicates while the job has not started. A snoozed flush counts
+as started, so each further publish would enqueue another.
 """
 
 from datetime import datetime
@@ -23,22 +24,22 @@ from django_backwave.models import Outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 
-#: The wait for a confirm is short, because a transaction is open meanwhile.
+#: How long to wait for RabbitMQ to confirm a message. It is short, because a transaction is open meanwhile.
 CONFIRM_TIMEOUT_SECONDS = 5.0
 
-#: The bounds of the delay until a successor is due.
+#: The shortest and the longest delay before a sequence is tried again after a message could not be sent.
 MIN_RETRY_SECONDS = 2.0
 MAX_RETRY_SECONDS = 300.0
 
-#: The messages that one flush sends before other sequences get a turn.
+#: The most messages that one job sends. It then enqueues a new job, so that other sequences get a turn.
 MAX_MESSAGES_PER_FLUSH = 1_000
 
-#: A message whose flush was cancelled gets a new flush when the message is this old.
+#: If the job that sends a sequence was cancelled, a new one is enqueued once a message has waited this long.
 REVIVE_AFTER_SECONDS = 600.0
 
 
 def new_flush_job(sequence: str, **fields: Any) -> NewJob:
-    """Return a flush job. Its key allows only one unstarted flush per sequence."""
+    """Build the job that sends a sequence's messages. Its key allows one unstarted job per sequence."""
     intent = Intent(SEQUENCE + sequence, OnConflict.RETURN, Window.PENDING, frozenset([FLUSH]))
     return new_job(flush, sequence, intent=intent, **fields)
 
@@ -51,9 +52,9 @@ def flush(context: JobContext, sequence: str) -> None:
         context.raise_if_stopped()
         if (row := outgoing.first_message(sequence, using=using)) is None:
             return
-        step = outgoing.send(row, partial(_send_and_describe_error, row, context), using=using)
-        if step is not SendOutcome.GONE:
-            due = _next_try_at(row, step, clock.read(using))
+        outcome = outgoing.send(row, partial(_send_and_describe_error, row, context), using=using)
+        if outcome is not SendOutcome.GONE:
+            due = _next_try_at(row, outcome, clock.read(using))
             break
     outgoing.ensure_flushes(
         [new_flush_job(sequence, run_after=due, headers=context._claimed.headers)], using=using
@@ -73,14 +74,21 @@ def _send_and_describe_error(row: Outgoing, context: JobContext) -> str | None:
     return f"{type(error).__name__}: {error}"
 
 
-def _next_try_at(row: Outgoing, step: SendOutcome, now: datetime) -> datetime:
-    """Return when to try again. Soon after a lock: its holder is another flush, whose host may have died."""
-    seconds = MIN_RETRY_SECONDS if step is SendOutcome.LOCKED else seconds_between(row.created_at, now) / 2
+def _next_try_at(row: Outgoing, outcome: SendOutcome, now: datetime) -> datetime:
+    """Return when to try again to send a sequence's first message.
+
+    After a refusal, the delay grows with the message's age. If another job had locked the message, the delay
+    is short, because that job's worker may have died.
+    """
+    seconds = MIN_RETRY_SECONDS if outcome is SendOutcome.LOCKED else seconds_between(row.created_at, now) / 2
     return clock.add_seconds(now, min(max(seconds, MIN_RETRY_SECONDS), MAX_RETRY_SECONDS))
 
 
 def enqueue_missing_flushes(*, after: str, using: str) -> str:
-    """Enqueue a flush for old sequences that have none, and return where the next search begins."""
+    """Enqueue a job for each sequence that has old messages but no job to send them.
+
+    The search starts after the sequence named ``after``. Return where to start the next search.
+    """
     found, after = messages.without_flush(REVIVE_AFTER_SECONDS, after=after, using=using)
     outgoing.ensure_flushes_without_waiting([new_flush_job(each) for each in found], using=using)
     return after

@@ -1,1 +1,1 @@
-"""Add-ons, one folder for each. ``add_ons.py`` lists where the kernel calls them."""
+"""Optional features (add-ons), one per folder. ``add_ons.py`` lists the hooks through which they run."""

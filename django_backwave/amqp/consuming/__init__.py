@@ -1,1 +1,1 @@
-"""The process of ``backwave_consume``. Start at ``applier.py``."""
+"""The ``backwave_consume`` process, which calls handlers for incoming messages. Read ``applier.py`` first."""

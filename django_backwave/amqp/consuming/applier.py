@@ -1,7 +1,8 @@
-"""Applies the messages of one broker queue, and acks each after its effect or its job is committed (G17).
+"""Calls the handler for the messages of one RabbitMQ queue, and acks each only after the commit (G17).
 
 A batch runs in one transaction. If that fails, the batch is retried with a savepoint per message, and then
-with a transaction per message. A message that fails on its own is *handed over*: it becomes a job.
+with a transaction per message. A message that still fails is *handed over*: it is stored as a job, which
+workers retry.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,26 +37,27 @@ from django_backwave.worker.running.cleanup import ThreadCleanup
 from django_backwave.worker.running.errors import describe_error, unwrap_group
 from django_backwave.worker.running.threads import base_context
 
-#: The target duration of one batch's handlers in total. Their locks are held for that long.
+#: Batches are sized so that their handlers take about this long in total, since they hold locks meanwhile.
 BATCH_SECONDS = 0.05
 
 #: The first and the longest pause between retries while the database is unavailable.
 FIRST_PAUSE_SECONDS = 0.25
 MAX_PAUSE_SECONDS = 5.0
 
-#: After this many lost connections or deadlocks in one operation, the message is assumed to be the cause.
+#: After this many lost connections or deadlocks in a row, stop retrying: the message is probably the cause.
 MAX_DATABASE_ERRORS = 3
 
-#: A longer wait for the database is logged. Keepalives end a vanished consumer's session sooner than this.
+#: A warning is logged if a message waits this long for the database. If the blocker is a crashed consumer's
+#: session, TCP keepalives end that session sooner, so that case causes no warning.
 LOG_BLOCKED_AFTER_SECONDS = 60.0
 
 
 class Delivered(Protocol):
-    """A message from the broker."""
+    """A message as the broker has delivered it, with its redelivery flag."""
 
     @property
     def message(self) -> Message:
-        """The message."""
+        """The delivered message's body and properties."""
 
     @property
     def redelivered(self) -> bool:
@@ -77,9 +79,9 @@ type _HandlerResults[Delivery] = list[tuple[_IdentifiedDelivery[Delivery], BaseE
 
 
 class MessageApplier[Delivery: Delivered]:
-    """Applies one receiver's messages, batch by batch.
+    """Calls one broker queue's handler for batches of messages, and acks them or turns them into jobs.
 
-    ``size`` is the number of messages that the next batch should have. ``pause`` is the sleep function.
+    ``size`` is the number of messages that the next batch should have. It adapts to the handler's speed.
     """
 
     def __init__(self, receiver: Receiver, *, most: int, pause: Callable[[float], object]) -> None:
@@ -88,7 +90,9 @@ class MessageApplier[Delivery: Delivered]:
         self._clean_up, self._context = ThreadCleanup(), base_context()
         self._around = hooks.around_hooks()
         self._calls, self._seconds = 0, 0.0
-        self._deliberate_errors: dict[UUID, BaseException] = {}  # each Snooze, Retry or GiveUp of this batch
+        # The Snooze, Retry or GiveUp that a handler has raised in this batch, by message. If the batch is
+        # retried, the error is raised again without calling the handler.
+        self._deliberate_errors: dict[UUID, BaseException] = {}
         self._running: tuple[_IdentifiedDelivery[Delivery], float] | None = None
         self._waiting_since: float | None = None  # set while a message waits for the database
         self._logged_wait: float | None = None  # the ``_waiting_since`` that was last logged
@@ -101,23 +105,27 @@ class MessageApplier[Delivery: Delivered]:
         ack: Callable[[Sequence[Delivery]], None],
         leave: Callable[[str], None],
     ) -> None:
-        """Apply a batch. Ack each message, or report it to ``leave`` as unacked. Blocks during an outage."""
+        """Handle a batch of messages. This blocks for as long as the database is unavailable.
+
+        Messages that were handled or stored as jobs are passed to ``ack``. Any other stays unacked, and its
+        description is passed to ``leave``.
+        """
         self._ack, self._leave, self._deliberate_errors = ack, leave, {}
         identified = [known for delivery in batch if (known := self._identify(delivery))]
-        for redelivered, run in groupby(identified, key=lambda known: known.delivery.redelivered):
+        for redelivered, group in groupby(identified, key=lambda known: known.delivery.redelivered):
             if redelivered:
-                self._apply_redelivered(list(run))
+                self._apply_redelivered(list(group))
             else:
-                self._apply_with_fallbacks(list(run))
+                self._apply_with_fallbacks(list(group))
         if self._calls:
             fitting = int(BATCH_SECONDS * self._calls / max(self._seconds, 1e-6))
             self.size = max(1, min(fitting, 2 * self.size, self._max_batch_size))
             self._calls, self._seconds = 0, 0.0
 
     def busy_for(self) -> float | None:
-        """Return the seconds for which the handler has been running, or waiting to be called.
+        """Return for how many seconds the current message has been in its handler, or waiting for a lock.
 
-        Other threads call this.
+        Return None if no message is being handled. Safe to call from other threads.
         """
         running = self._running
         since = running[1] if running else self._waiting_since
@@ -143,10 +151,10 @@ class MessageApplier[Delivery: Delivered]:
         )
 
     def hand_over_for_overdue(self, grace: float) -> Callable[[], object] | None:
-        """If the handler still runs ``grace`` seconds after its timeout, return a hand-over function.
+        """If the handler is ``grace`` seconds past its timeout, return a function that queues its message.
 
-        That function turns the message into a job. Other threads call both this method and the function. If
-        the handler does return and commit after all, the job finds that its message is a duplicate.
+        That function stores the message as a job. If the handler commits after all, the job skips the message
+        as a duplicate. Both this method and the function are called from other threads.
         """
         running, timeout = self._running, self._receiver.task.timeout
         if running is None or timeout is None or clock.monotonic() - running[1] < timeout + grace:
@@ -155,7 +163,11 @@ class MessageApplier[Delivery: Delivered]:
         line = "action=message_overdue queue=%s message=%s timeout=%s: its handler has not returned"
         logger.error(line, self._receiver.queue, known.id, timeout)
         return partial(
-            self._store_as_job, known.message, known.id, TimedOut(f"after {timeout:g} s"), lambda step: step()
+            self._store_as_job,
+            known.message,
+            known.id,
+            TimedOut(f"after {timeout:g} s"),
+            lambda operation: operation(),
         )
 
     def _identify(self, delivery: Delivery) -> _IdentifiedDelivery[Delivery] | None:
@@ -168,17 +180,17 @@ class MessageApplier[Delivery: Delivered]:
             delivery, delivery.message, id, self._receiver.received_id(id), delivery.message.digest()
         )
 
-    def _apply_redelivered(self, run: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
-        """Apply redelivered messages one by one, and record each try first.
+    def _apply_redelivered(self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
+        """Handle redelivered messages one by one, and commit a marker before trying each.
 
-        A message that already has such a record may have killed a consumer, so it is handed over to a job.
+        If a message already has that marker, it may have crashed a consumer, so it becomes a job instead.
         """
         known = self._retry_during_outage(
-            partial(inbox.already_received, [each.row for each in run], using=self._using)
+            partial(inbox.already_received, [each.row for each in deliveries], using=self._using)
         )
-        self._skip_duplicates([each for each in run if each.row in known])
+        self._skip_duplicates([each for each in deliveries if each.row in known])
         again: dict[UUID, list[_IdentifiedDelivery[Delivery]]] = {}
-        for each in run:
+        for each in deliveries:
             if each.row not in known:
                 again.setdefault(each.row, []).append(each)
         for row, same in again.items():
@@ -187,8 +199,8 @@ class MessageApplier[Delivery: Delivered]:
             else:
                 self._hand_over_failed(same, "a consumer ended while it tried this message")
 
-    def _apply_with_fallbacks(self, run: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
-        is_one = all(each.row == run[0].row for each in run)
+    def _apply_with_fallbacks(self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
+        is_one = all(each.row == deliveries[0].row for each in deliveries)
         strategies = (
             (self._apply_in_one_transaction,)
             if is_one
@@ -196,35 +208,41 @@ class MessageApplier[Delivery: Delivered]:
         )
         for strategy in strategies:
             try:
-                called = self._retry_during_outage(partial(strategy, run))
-            except BaseException as error:  # even SystemExit: the message's job decides what that means
+                results = self._retry_during_outage(partial(strategy, deliveries))
+            except BaseException as error:  # even after SystemExit, the message becomes a job for a worker
                 if not is_one:
                     line = "action=batch_retried queue=%s messages=%s error=%s: %.200s"
                     logger.info(
-                        line, self._receiver.queue, len(run), type(error).__name__, one_line_message(error)
+                        line,
+                        self._receiver.queue,
+                        len(deliveries),
+                        type(error).__name__,
+                        one_line_message(error),
                     )
                     continue
-                called = [(run[0], error)]
+                results = [(deliveries[0], error)]
             failpoint("receive: committed")
-            self._ack_or_hand_over(run, called)
+            self._ack_or_hand_over(deliveries, results)
             return
-        for each in run:
+        for each in deliveries:
             self._apply_with_fallbacks([each])
 
     def _ack_or_hand_over(
-        self, run: Sequence[_IdentifiedDelivery[Delivery]], called: _HandlerResults[Delivery]
+        self, deliveries: Sequence[_IdentifiedDelivery[Delivery]], results: _HandlerResults[Delivery]
     ) -> None:
-        self._ack([each.delivery for each, error in called if error is None])
-        failed = {each.row: error for each, error in called if error is not None}
-        firsts = {id(each) for each, _ in called}
-        self._skip_duplicates([each for each in run if id(each) not in firsts and each.row not in failed])
+        self._ack([each.delivery for each, error in results if error is None])
+        failed = {each.row: error for each, error in results if error is not None}
+        firsts = {id(each) for each, _ in results}
+        self._skip_duplicates(
+            [each for each in deliveries if id(each) not in firsts and each.row not in failed]
+        )
         for row, error in failed.items():
-            self._hand_over_failed([each for each in run if each.row == row], error)
+            self._hand_over_failed([each for each in deliveries if each.row == row], error)
 
     def _apply_in_one_transaction(
-        self, run: Sequence[_IdentifiedDelivery[Delivery]]
+        self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]
     ) -> _HandlerResults[Delivery]:
-        firsts = _first_per_id(run)
+        firsts = _first_per_id(deliveries)
         with inbox.receiving_transaction(
             {each.row: each.digest for each in firsts}, using=self._using
         ) as new:
@@ -234,13 +252,13 @@ class MessageApplier[Delivery: Delivered]:
         return [(each, None) for each in firsts if each.row in new]
 
     def _apply_with_savepoints(
-        self, run: Sequence[_IdentifiedDelivery[Delivery]]
+        self, deliveries: Sequence[_IdentifiedDelivery[Delivery]]
     ) -> _HandlerResults[Delivery]:
-        firsts = _first_per_id(run)
+        firsts = _first_per_id(deliveries)
         with inbox.receiving_transaction(
             {each.row: each.digest for each in firsts}, using=self._using
         ) as new:
-            called = [
+            results = [
                 (
                     each,
                     inbox.apply_in_savepoint(
@@ -251,19 +269,19 @@ class MessageApplier[Delivery: Delivered]:
                 if each.row in new
             ]
             isolate_callbacks(self._using, self._log_on_commit_error)
-        return called
+        return results
 
-    def _call_handler(self, known: _IdentifiedDelivery[Delivery]) -> None:
-        if known.row in self._deliberate_errors:
-            raise self._deliberate_errors[known.row]
+    def _call_handler(self, delivery: _IdentifiedDelivery[Delivery]) -> None:
+        if delivery.row in self._deliberate_errors:
+            raise self._deliberate_errors[delivery.row]
         began = clock.monotonic()
-        self._running, self._waiting_since = (known, began), None
+        self._running, self._waiting_since = (delivery, began), None
         try:
             context = startup_context.current.copy_for_job(self._context)
-            context.run(call_handler, self._receiver, known.message, known.id, self._around)
+            context.run(call_handler, self._receiver, delivery.message, delivery.id, self._around)
         except BaseException as error:
             if isinstance(unwrap_group(error), Snooze | Retry | GiveUp):
-                self._deliberate_errors[known.row] = error
+                self._deliberate_errors[delivery.row] = error
             raise
         finally:
             self._running = None
@@ -273,11 +291,11 @@ class MessageApplier[Delivery: Delivered]:
     def _log_on_commit_error(self, error: BaseException) -> None:
         logger.error("action=after_commit_failed queue=%s", self._receiver.queue, exc_info=error)
 
-    def _skip_duplicates(self, left_out: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
-        if not left_out:
+    def _skip_duplicates(self, skipped: Sequence[_IdentifiedDelivery[Delivery]]) -> None:
+        if not skipped:
             return
         queue = self._receiver.queue
-        found = [duplicates.Duplicate(each.id, each.row, each.digest) for each in left_out]
+        found = [duplicates.Duplicate(each.id, each.row, each.digest) for each in skipped]
         try:
             self._retry_during_outage(partial(duplicates.record, queue, found, using=self._using))
         except Exception as error:
@@ -289,19 +307,19 @@ class MessageApplier[Delivery: Delivered]:
                 type(error).__name__,
                 one_line_message(error),
             )
-        self._ack([each.delivery for each in left_out])
+        self._ack([each.delivery for each in skipped])
 
     def _hand_over_failed(
-        self, same: Sequence[_IdentifiedDelivery[Delivery]], cause: BaseException | str
+        self, deliveries: Sequence[_IdentifiedDelivery[Delivery]], cause: BaseException | str
     ) -> None:
-        """Hand over the first delivery of a failed message. The others in ``same`` are its duplicates."""
-        first = same[0]
+        """Store a failed message as a job. Any further ``deliveries`` are duplicates of the first."""
+        first = deliveries[0]
         is_new = self._hand_over_to_job(first.delivery, first.id, cause)
         if is_new is None:
-            for each in same[1:]:
+            for each in deliveries[1:]:
                 self._leave(f"{each.id} (a copy of that)")
         else:
-            self._skip_duplicates(same[1:] if is_new else same)
+            self._skip_duplicates(deliveries[1:] if is_new else deliveries)
 
     def _hand_over_to_job(
         self, delivery: Delivery, id: str | None, cause: BaseException | str
@@ -344,31 +362,31 @@ class MessageApplier[Delivery: Delivered]:
             logger.warning(line, self._receiver.queue, id, job.id, why)
         return is_new
 
-    def _retry_during_outage[T](self, step: Callable[[], T]) -> T:
+    def _retry_during_outage[T](self, operation: Callable[[], T]) -> T:
         """Run a database operation, and retry it while the database is busy or unavailable.
 
         If the reply to a commit was lost, the retry sees from the rows whether that commit took effect.
         """
         try:
-            return self._retry_loop(step)
+            return self._retry_loop(operation)
         finally:
             self._waiting_since = None
 
-    def _retry_loop[T](self, step: Callable[[], T]) -> T:
-        setbacks, pause = 0, FIRST_PAUSE_SECONDS
+    def _retry_loop[T](self, operation: Callable[[], T]) -> T:
+        errors, pause = 0, FIRST_PAUSE_SECONDS
         while True:
             if self._waiting_since is None:
                 self._waiting_since = clock.monotonic()
             with self._clean_up:
                 try:
-                    # An on_commit function may leave a loop running.
+                    # Restore the thread's asyncio state: an on_commit function may leave a loop running.
                     with stray_loops.restoring_running_loop(self._receiver.task.job_name):
-                        return step()
+                        return operation()
                 except Exception as error:
-                    setbacks += not isinstance(error, DatabaseBusy)
+                    errors += not isinstance(error, DatabaseBusy)
                     if (
                         not (isinstance(error, DatabaseBusy) or is_outage(error))
-                        or setbacks >= MAX_DATABASE_ERRORS
+                        or errors >= MAX_DATABASE_ERRORS
                     ):
                         raise
                     line = "action=consumer_waits database=%s error=%s: %s"
@@ -382,11 +400,11 @@ class MessageApplier[Delivery: Delivered]:
 
 
 def _first_per_id[Delivery](
-    run: Sequence[_IdentifiedDelivery[Delivery]],
+    deliveries: Sequence[_IdentifiedDelivery[Delivery]],
 ) -> list[_IdentifiedDelivery[Delivery]]:
     """Return the first delivery of each id."""
     first: dict[UUID, _IdentifiedDelivery[Delivery]] = {}
-    for each in run:
+    for each in deliveries:
         first.setdefault(each.row, each)
     return list(first.values())
 

@@ -25,7 +25,8 @@ def call_handler(receiver: Receiver, message: Message, id: str, around: Sequence
     name = receiver.task.job_name
 
     def within_hooks() -> None:
-        # Clear a stray loop before the hooks end: they may query.
+        # If the handler leaves an event loop running, clear it before the hooks resume, because Django
+        # refuses their queries while a loop is running.
         with stray_loops.restoring_running_loop(name):
             receiver.handle(message, id)
 
@@ -42,7 +43,10 @@ def call_handler(receiver: Receiver, message: Message, id: str, around: Sequence
 
 
 def _build_job_context(receiver: Receiver, message: Message, id: str) -> JobContext:
-    """Return the context of attempt 0: the job that the message would become has no row yet."""
+    """Build a ``JobContext`` for the hooks around a message's handler.
+
+    The message has no job row, so the context describes the job that it would become, with attempt number 0.
+    """
     job = new_job(receiver.task, message.stored(), headers=encode_json(job_headers_for(message)))
     now = datetime.now(UTC)
     claimed = Claimed(

@@ -12,7 +12,7 @@ from django_backwave.store.database.errors import one_line_message
 from django_backwave.store.running import heartbeat
 from django_backwave.worker import clock
 
-#: The time between two regular writes.
+#: How often the consumer's status row is rewritten if nothing has changed.
 WRITE_INTERVAL_SECONDS = 10.0
 
 #: How often the thread checks whether the consumed queues have changed. A change is written immediately.
@@ -33,13 +33,13 @@ class ConsumerStatus(NamedTuple):
 class ConsumerHeartbeat:
     """Keeps the consumer's row in one database up to date, and deletes it when the consumer stops."""
 
-    def __init__(self, name: str, doing: Callable[[str], ConsumerStatus], *, using: str) -> None:
-        self._name, self._get_status, self._using = name, doing, using
+    def __init__(self, name: str, get_status: Callable[[str], ConsumerStatus], *, using: str) -> None:
+        self._name, self._get_status, self._using = name, get_status, using
         self._stopped, self._has_failed = threading.Event(), False
         self.thread = threading.Thread(target=self._run, name="backwave-presence", daemon=True)
 
     def stop(self) -> None:
-        """Delete the row, if the database answers soon."""
+        """Stop the thread, which deletes the consumer's row. Wait at most ``STOP_TIMEOUT_SECONDS``."""
         self._stopped.set()
         self.thread.join(STOP_TIMEOUT_SECONDS)
 
@@ -62,4 +62,5 @@ class ConsumerHeartbeat:
                 logger.warning(line, self._using, type(error).__name__, one_line_message(error))
             self._has_failed = True
         finally:
-            connections[self._using].close()  # a pool may have room for the applier's connection only
+            # Close the connection between writes, because a small pool may have only one for the handlers.
+            connections[self._using].close()

@@ -39,24 +39,26 @@ class PendingSend:
 
 
 class Channel:
-    """The channel of one exchange. Only the connection's thread uses it."""
+    """The AMQP channel for publishing to one exchange. Only the connection's thread uses it."""
 
-    def __init__(self, connection: Any, heard: Callable[[], None]) -> None:
-        self._notify_confirm = heard
-        self._unwritten: list[tuple[PendingSend, int]] | None = []  # None once confirms are on
+    def __init__(self, connection: Any, on_confirm: Callable[[], None]) -> None:
+        self._notify_confirm = on_confirm
+        # The messages that wait for the channel to be ready. None once publisher confirms are enabled.
+        self._unwritten: list[tuple[PendingSend, int]] | None = []
         self._unconfirmed: dict[int, tuple[PendingSend, int]] = {}
-        self._returned: Counter[str] = Counter()  # several messages with the same id may be in flight
+        # How often RabbitMQ has returned each message id as unroutable. One id may be sent several times.
+        self._returned: Counter[str] = Counter()
         self._tag = 0
         self.pika = connection.channel(on_open_callback=self._on_open)
         self.pika.add_on_close_callback(self._on_close)
 
     @property
     def is_busy(self) -> bool:
-        """Whether any message waits for its answer."""
+        """Whether any message on this channel is still waiting for RabbitMQ's confirm."""
         return bool(self._unwritten or self._unconfirmed)
 
     def write(self, sending: PendingSend, number: int) -> None:
-        """Write a message, now or when the channel is ready."""
+        """Publish one message of ``sending``, or buffer it until the channel is ready."""
         if self._unwritten is not None:
             self._unwritten.append((sending, number))
             return
@@ -66,7 +68,7 @@ class Channel:
             self.pika.basic_publish(
                 message.exchange, message.routing_key, data, properties, message.mandatory
             )
-        except Exception as error:  # pika has sent no part of the message
+        except Exception as error:  # pika could not encode the message, and has sent none of it
             sending.answer(number, MessageRefused(f"AMQP can't hold it: {error!r}"))
             return
         self._tag += 1
@@ -83,7 +85,8 @@ class Channel:
             self.write(*each)
 
     def _on_return(self, _: object, __: object, properties: Any, ___: object) -> None:
-        self._returned[properties.message_id] += 1  # the message's confirm follows
+        # Only count the return here. RabbitMQ confirms the message next, and the error is reported then.
+        self._returned[properties.message_id] += 1
 
     def _on_confirm(self, frame: Any) -> None:
         self._notify_confirm()

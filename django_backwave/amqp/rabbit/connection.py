@@ -23,10 +23,10 @@ CLOSE_TIMEOUT_SECONDS = 5.0
 FIRST_PAUSE_SECONDS = 1.0
 MAX_PAUSE_SECONDS = 10.0
 
-#: A connection that has lasted this long resets the pause.
+#: If a connection has lasted this long, the pause before reconnecting starts again at its shortest.
 STABLE_AFTER_SECONDS = 30.0
 
-#: The time between two calls of ``_on_tick``.
+#: How often the connection's thread does its periodic work in ``_on_tick``, such as checking timeouts.
 TICK_SECONDS = 0.5
 
 #: AMQP's code for a missing exchange or broker queue.
@@ -34,7 +34,7 @@ NOT_FOUND = 404
 
 
 def connection_parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
-    """Return pika's parameters. RabbitMQ shows the role in its list of connections."""
+    """Return pika's connection parameters. ``role`` goes into the connection name that RabbitMQ shows."""
     context = ssl.create_default_context() if broker.tls is True else broker.tls
     return pika.ConnectionParameters(
         host=broker.host,
@@ -44,7 +44,8 @@ def connection_parameters(broker: Broker, role: str) -> pika.ConnectionParameter
         ssl_options=pika.SSLOptions(context, broker.host) if context else None,
         heartbeat=HEARTBEAT_SECONDS,
         stack_timeout=CONNECT_TIMEOUT_SECONDS,
-        # With a lower limit, pika would drop the connection at a large message, and then get it again.
+        # Accept messages of any size. Above the limit pika drops the connection, and since RabbitMQ then
+        # redelivers the message, that would repeat forever.
         max_inbound_message_body_size=pika.ConnectionParameters.MAX_INBOUND_MESSAGE_BODY_SIZE_LIMIT,
         client_properties={"connection_name": f"backwave {role} {socket.gethostname()}:{os.getpid()}"},
     )
@@ -63,7 +64,10 @@ def describe_pika_error(error: BaseException) -> str:
 
 
 class Connection:
-    """Reconnects after each loss. Its thread calls the ``_on_...`` methods, which subclasses implement."""
+    """A RabbitMQ connection that runs in its own thread, and reconnects whenever it is lost.
+
+    Subclasses implement the ``_on_...`` methods, which that thread calls.
+    """
 
     def __init__(self, broker: Broker, role: str) -> None:
         self._broker, self._parameters = broker, connection_parameters(broker, role)
@@ -116,7 +120,7 @@ class Connection:
             pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
     def _run_one_connection(self) -> BaseException:
-        """Run one connection to its end, and return the reason."""
+        """Connect, run pika's I/O loop until the connection ends, and return the reason why it ended."""
         loop, reasons = IOLoop(), list[BaseException]()
 
         def closed(_: object, reason: BaseException) -> None:

@@ -1,4 +1,7 @@
-"""Receives messages from broker queues. It never nacks or rejects, because RabbitMQ counts redeliveries."""
+"""Receives messages from RabbitMQ's queues.
+
+Messages are never nacked or rejected, because RabbitMQ drops a message that is redelivered too often.
+"""
 
 import threading
 from collections import deque
@@ -28,12 +31,26 @@ class Delivery(NamedTuple):
 
 
 class Subscription:
-    """One broker queue on one channel. ``left_unacked`` describes the messages that stay unacked on it."""
+    """Consumes one RabbitMQ queue on its own channel, and buffers the messages that arrive.
+
+    ``left_unacked`` describes the messages that could be neither handled nor stored as jobs.
+    """
 
     def __init__(
-        self, queue: str, connection: Any, prefetch: int, news: threading.Condition, *, declare: bool
+        self,
+        queue: str,
+        connection: Any,
+        prefetch: int,
+        arrival_condition: threading.Condition,
+        *,
+        declare: bool,
     ) -> None:
-        self.queue, self._prefetch, self._arrival_condition, self._declare = queue, prefetch, news, declare
+        self.queue, self._prefetch, self._arrival_condition, self._declare = (
+            queue,
+            prefetch,
+            arrival_condition,
+            declare,
+        )
         self.was_missing = False
         self.arrived: deque[Delivery] = deque()
         self.left_unacked: list[str] = []
@@ -42,7 +59,8 @@ class Subscription:
         self._wanted = True
         self._channel = connection.channel(on_open_callback=self._on_open)
         self._channel.add_on_close_callback(self._on_close)
-        # pika would reject a message whose headers it can't read, and RabbitMQ would drop that.
+        # pika rejects a message whose headers it can't parse, and RabbitMQ would then discard the message.
+        # Replace that call, so that the message stays unacked instead.
         self._channel.basic_reject = lambda *_, **__: self.leave_unacked(
             "one whose headers are nested too deeply"
         )
@@ -58,20 +76,20 @@ class Subscription:
             for tag in tags:
                 self._channel.basic_ack(tag)
 
-    def leave_unacked(self, what: str) -> None:
+    def leave_unacked(self, description: str) -> None:
         """Record that a message stays unacked."""
-        self.left_unacked.append(what)
-        logger.error("action=message_left queue=%s: it stays unacked: %s", self.queue, what)
+        self.left_unacked.append(description)
+        logger.error("action=message_left queue=%s: it stays unacked: %s", self.queue, description)
 
     def cancel(self) -> None:
-        """Take no more messages."""
+        """Ask RabbitMQ to deliver no more messages from this queue."""
         self._wanted = False
         if self._consumer is not None and self._channel.is_open:
             # With a callback, pika still delivers the messages that are already on their way.
             self._channel.basic_cancel(self._consumer, lambda _: None)
 
     def _on_open(self, channel: Any) -> None:
-        # Resubscribe after a cancel, as when a queue's leader has moved.
+        # Subscribe again if RabbitMQ cancels the subscription, as it does when a queue moves to another node.
         channel.add_on_cancel_callback(self._start_consuming)
         if self._declare:
             channel.queue_declare(
@@ -117,7 +135,7 @@ class Subscription:
 
     def _on_close(self, _: object, reason: Exception) -> None:
         with self._arrival_condition:
-            self.arrived.clear()  # RabbitMQ delivers them again
+            self.arrived.clear()  # these can't be acked on a closed channel, and RabbitMQ will redeliver them
             self.was_missing = getattr(reason, "reply_code", None) == NOT_FOUND
             self.closed_at = clock.monotonic()
         if self._wanted and self._channel.connection.is_open:
@@ -125,7 +143,10 @@ class Subscription:
 
 
 class Intake(Connection):
-    """Feeds one thread with messages from each broker queue in turn. ``declare`` recreates deleted queues."""
+    """Subscribes to several RabbitMQ queues, and hands out their messages in batches, queue by queue.
+
+    With ``declare``, a queue that has been deleted is created again.
+    """
 
     def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int, declare: bool) -> None:
         super().__init__(broker, "intake")
@@ -135,7 +156,10 @@ class Intake(Connection):
         self._cancelled = False
 
     def take(self, most: Mapping[str, int], *, wait: float) -> tuple[Subscription, list[Delivery]] | None:
-        """Return the waiting messages of the next broker queue. ``most`` has each queue's batch size."""
+        """Return a batch of messages from the next queue that has any; None after ``wait`` seconds without.
+
+        ``most`` maps each queue's name to its batch size.
+        """
         with self._arrival_condition:
             found = self._arrival_condition.wait_for(self._next_with_messages, wait)
             if found is None:
@@ -175,7 +199,8 @@ class Intake(Connection):
                 if old is None or (
                     old.closed_at and clock.monotonic() - old.closed_at > RESUBSCRIBE_AFTER_SECONDS
                 ):
-                    # Declare only a missing queue: an existing one with other arguments would refuse that.
+                    # Declare a queue only if it was missing. RabbitMQ refuses to declare an existing queue
+                    # that has other arguments.
                     declare = self._declare and old is not None and old.was_missing
                     new = Subscription(
                         queue, self._pika, self._prefetch, self._arrival_condition, declare=declare

@@ -1,4 +1,4 @@
-"""The link to RabbitMQ: sends a worker's messages, and isolates a *poison* message that closes the channel.
+"""Sends a worker's messages to RabbitMQ, and isolates any *poison* message that makes it close the channel.
 
 RabbitMQ doesn't say which message made it close a channel or a connection. So the messages that were in
 flight are sent again one by one, on a separate connection, where the poison message affects no others.
@@ -15,12 +15,12 @@ from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused
 from django_backwave.store.database import clock
 
-#: The most ids of poison messages that are remembered, so that their retries are sent alone.
+#: The worker remembers this many messages that made RabbitMQ close the channel, to send their retries alone.
 MAX_POISON_IDS = 10_000
 
 
 class RabbitLink(Link):
-    """One connection for all of a worker's handlers."""
+    """Sends the messages of all of a worker's jobs over one shared RabbitMQ connection."""
 
     def __init__(self, broker: Broker, changed: Callable[[], None]) -> None:
         super().__init__(changed)
@@ -39,8 +39,13 @@ class RabbitLink(Link):
         self.sender.stop()
 
     def send(self, messages: Sequence[Outbound], *, within: float, waits: Callable[[], None]) -> SendResults:
-        """Send messages, and wait ``within`` seconds for confirms. ``waits`` may raise to end the wait."""
-        self.sender.start()  # not started yet if an operator has moved the job to another queue
+        """Send messages, and wait up to ``within`` seconds for RabbitMQ to confirm them.
+
+        ``waits`` is called regularly during the wait, and may raise to end it.
+        """
+        # Connect if necessary. A worker that doesn't serve the queue ``messages`` has not connected yet, but
+        # can still get such a job if an operator has moved it to another queue.
+        self.sender.start()
         until = clock.monotonic() + within
         together = {number: each for number, each in enumerate(messages) if each.id not in self._poison_ids}
         first = self.sender.send(list(together.values()), until=until, waits=waits)
@@ -56,21 +61,22 @@ class RabbitLink(Link):
     ) -> dict[int, Exception | None]:
         late = BrokerUnavailable("it was broken off, and no time was left to send it alone")
         answers: dict[int, Exception | None] = dict.fromkeys(suspects, late)
-        alone = self._open_separate_sender(until)
+        sender = self._open_separate_sender(until)
         try:
             for number, message in suspects.items():
                 waits()
                 if clock.monotonic() >= until:
                     break
-                [answer] = alone.send([message], until=until, waits=waits)
+                [answer] = sender.send([message], until=until, waits=waits)
                 if isinstance(answer, BrokenOff):
-                    alone.stop()
-                    # If a new sender can't connect either, the cause was an outage.
-                    alone = self._open_separate_sender(until)
-                    answer = alone.outage_error or self._mark_as_poison(message, answer)
+                    sender.stop()
+                    # Reconnect to find the cause. If that fails, RabbitMQ is down. Otherwise this message
+                    # made RabbitMQ close the connection.
+                    sender = self._open_separate_sender(until)
+                    answer = sender.outage_error or self._mark_as_poison(message, answer)
                 answers[number] = answer
         finally:
-            alone.stop()
+            sender.stop()
         return answers
 
     def _open_separate_sender(self, until: float) -> Sender:
@@ -85,9 +91,9 @@ class RabbitLink(Link):
                 del self._poison_ids[next(iter(self._poison_ids))]
         return MessageRefused(f"RabbitMQ breaks off when it gets this message, also by itself: {cause}")
 
-    def _on_availability_change(self, trouble: Exception | None) -> None:
-        if trouble is not None:
-            self._mark_unavailable(trouble)
+    def _on_availability_change(self, error: Exception | None) -> None:
+        if error is not None:
+            self._mark_unavailable(error)
             return
         self.away_since = None
         logger.info("action=link_open broker=%s", self._broker)

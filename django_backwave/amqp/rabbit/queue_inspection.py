@@ -11,17 +11,18 @@ from django_backwave.amqp.broker_settings import Broker
 from django_backwave.amqp.rabbit.connection import CONNECT_TIMEOUT_SECONDS, NOT_FOUND, Connection
 from django_backwave.exceptions import BrokerUnavailable
 
-#: The limit is raised because RabbitMQ 4 drops a message after 20 deliveries, and each killed consumer uses
-#: one up.
+#: The arguments for declaring a queue. The delivery limit is raised because RabbitMQ 4 drops a message after
+#: 20 deliveries by default, and each crash of a consumer causes a redelivery.
 QUEUE_ARGUMENTS = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
-#: What is wrong with a broker queue that is a stream, and what to do.
+#: The error text and the advice that are shown if a handler's queue turns out to be a RabbitMQ stream.
 STREAM_PROBLEM = (
     "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash"
 )
 STREAM_REMEDY = "Bind a quorum queue to the same exchange, and consume that"
 
-#: Older versions may accept ``x-stream-offset`` for any broker queue.
+#: Streams are detected by whether a queue accepts ``x-stream-offset``. Older RabbitMQ versions may accept it
+#: for any queue.
 _MIN_VERSION_TO_DETECT_STREAMS = (3, 10)
 
 
@@ -50,7 +51,7 @@ def inspect_queues(
 
 
 class _QueueInspector(Connection):
-    """Inspects broker queues one by one. Each gets a new channel, because a missing queue closes it."""
+    """Asks RabbitMQ for each queue's depth. Each gets a new channel, because a missing queue closes it."""
 
     def __init__(self, broker: Broker, queues: Iterable[str], *, declare: bool) -> None:
         super().__init__(broker, "survey")
@@ -95,9 +96,10 @@ class _QueueInspector(Connection):
         self._pika.channel(on_open_callback=on_open).add_on_close_callback(on_close)
 
     def _detect_stream(self, queue: str, depth: QueueDepth) -> None:
-        """AMQP doesn't report a broker queue's type, but only a stream accepts a consumer with an offset.
+        """Find out whether a queue is a stream, by trying to consume from it with ``x-stream-offset``.
 
-        For any other type, RabbitMQ logs a harmless error about ``x-stream-offset``.
+        AMQP doesn't report a queue's type, but only a stream accepts that argument. For any other queue,
+        RabbitMQ logs a harmless error.
         """
 
         def consume(_: object) -> None:

@@ -17,7 +17,8 @@ from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 
-#: After this long without any confirm, RabbitMQ counts as unavailable. Handlers hold their slots until then.
+#: If RabbitMQ confirms none of the sent messages for this long, it counts as unavailable. Until then, the
+#: sending jobs keep waiting in their slots.
 CONFIRM_SILENCE_SECONDS = 10.0
 
 #: With this many channels, idle ones are closed before another is opened.
@@ -106,8 +107,8 @@ class Sender(Connection):
 
     def _on_open(self) -> None:
         self._channels = {}
-        # Keep the connection during a resource alarm. A new one would be blocked only after its messages had
-        # taken slots again.
+        # While RabbitMQ blocks publishers (low memory or disk), report an outage but keep the connection. A
+        # new one would look healthy until its first publish, so jobs would occupy slots again in vain.
         self._pika.add_on_connection_blocked_callback(
             lambda _, frame: self._on_connection_lost(
                 BrokerUnavailable(f"RabbitMQ has an alarm: {frame.method.reason}")

@@ -29,17 +29,18 @@ from django_backwave.store.enqueue.unique import key_locks, keys
 from django_backwave.store.maintenance.retention import LOCK_WAIT_SECONDS, MAX_KEEP_SECONDS
 from django_backwave.store.settle.atomic import DatabaseBusy, handler_transaction, require_transaction_intact
 
-#: The rows that one prune deletes.
+#: The most records of received messages that one call of ``prune`` deletes.
 PRUNE_BATCH_SIZE = 10_000
 
 
 def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
-    """Insert ids with their digests in the open transaction, and return the new ids.
+    """Record messages as received in the open transaction, and return the ids that were not recorded yet.
 
-    It waits while another transaction has inserted one of the ids and is still open.
+    ``messages`` maps each id to its content's digest. The call waits if another open transaction has inserted
+    one of the ids.
     """
     at = clock.read(using)
-    # Sorted, or two transactions with the same ids could deadlock.
+    # Insert in a fixed order, or two transactions with the same ids could deadlock.
     ids = sorted(messages, key=lambda id: key_locks.lock_order(id, using))
     rows = [Received(id=id, received_at=at, digest=messages[id]) for id in ids]
     return insert_new(rows, using)
@@ -58,7 +59,8 @@ def receiving_transaction(messages: Mapping[UUID, int], *, using: str) -> Iterat
         failpoint("receive: row written")
         with require_transaction_intact(using):
             yield new
-        # After a caught error, PostgreSQL's COMMIT would roll back, and MySQL may have done so already.
+        # Check that the records still exist. If the handler has caught a database error, PostgreSQL would
+        # turn the COMMIT into a rollback, and MySQL may have rolled back already.
         if new and not Received.objects.using(using).filter(pk=min(new)).exists():
             raise NotAtomic(f"The transaction on {using!r} was rolled back under the handler.")
 
@@ -81,27 +83,30 @@ def apply_in_savepoint(
 
 
 def already_received(ids: Collection[UUID], *, using: str) -> set[UUID]:
-    """Return the messages that were applied or handed over. Raises DatabaseBusy."""
+    """Return the ids of the messages that were already handled or stored as jobs. Raises DatabaseBusy."""
     with _outage_as_database_busy():
         applied = Received.objects.using(using).filter(pk__in=ids).values_list("pk", flat=True)
         return {*applied, *_handed_over_ids(ids, using)}
 
 
 def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
-    """Return the digests of applied messages. Messages that release 0.2.0 applied have none."""
+    """Return the content hash of each handled message by id. Release 0.2.0 stored no such hashes."""
     rows = Received.objects.using(using).filter(pk__in=ids, digest__isnull=False)
-    return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # they are not null
+    return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # the filter excludes nulls
 
 
 def handed_over_jobs(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
-    """Return the jobs of messages that were handed over, except jobs that have been pruned."""
+    """Return the job of each message that was stored as a job, by message id. Pruned jobs are left out."""
     rows = Key.objects.using(using).filter(pk__in=[Key.id_of(INBOX, id.hex) for id in ids])
     jobs = Job.objects.using(using).filter(pk__in=list(rows.values_list("job_id", flat=True)))
     return {UUID(job.key): job for job in jobs.only("key", "payload", "headers")}
 
 
 def record_first_try(id: UUID, *, using: str) -> bool:
-    """Commit a record that a message will be tried. Return whether it is the first. Raises DatabaseBusy."""
+    """Commit a marker that a message is about to be tried. Return False if it already had the marker.
+
+    Raises DatabaseBusy.
+    """
     with _outage_as_database_busy(), handler_transaction(using):
         return bool(remember({tried_marker_id(id): None}, using=using))
 
@@ -109,13 +114,14 @@ def record_first_try(id: UUID, *, using: str) -> bool:
 def hand_over_to_job(job: NewJob, *, delay: float | None, using: str) -> bool:
     """Commit a message's job, due after ``delay`` seconds. Return False if an unfinished job has its key.
 
-    Raises DatabaseBusy, but not for a lost connection, because MySQL disconnects if a job is too large.
+    An outage raises DatabaseBusy, which callers retry without limit. A lost connection is re-raised as it is,
+    because MySQL also disconnects if the job is too large, and that would be retried forever.
     """
     try:
         with handler_transaction(using):
             written = Job.objects.using(using).filter(pk=job.id)
             if written.exists():
-                return True  # the reply to an earlier commit was lost
+                return True  # an earlier try has committed the job, but the database's reply was lost
             if delay is not None:
                 job = job._replace(run_after=clock.add_seconds(clock.read(using), delay))
             if job.intent is None:
@@ -130,7 +136,10 @@ def hand_over_to_job(job: NewJob, *, delay: float | None, using: str) -> bool:
 
 
 def _handed_over_ids(ids: Collection[UUID], using: str) -> set[UUID]:
-    """Return the messages that have a job, even a cancelled one. A pruned dead letter does not count."""
+    """Return the ids of the messages that were stored as jobs, even if the job was cancelled.
+
+    A message whose dead-lettered job has been pruned is left out, so that it can be handled again.
+    """
     by_key = {Key.id_of(INBOX, id.hex): id for id in ids}
     rows = Key.objects.using(using).filter(~Q(settled_as__in=GIVEN_UP), pk__in=by_key)
     return {by_key[pk] for pk in rows.values_list("pk", flat=True)}

@@ -1,6 +1,7 @@
 """Sequences: messages that are sent in the order of their commits (G16).
 
-A publish locks the key of the sequence's flush job until it commits, and gets its row's id under that lock.
+Each publish locks the key of the sequence's *flush* job (the job that sends it) until its commit, and inserts
+the message under that lock. So the messages' ids are in commit order.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -32,25 +33,29 @@ class SendOutcome(Enum):
 
 
 def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str) -> None:
-    """Add a message to a sequence in the caller's transaction, and make sure that a flush follows."""
+    """Add a message to a sequence in the caller's transaction, and make sure that a job will send it."""
     refuse_foreign_transaction(using)
     with write_transaction(using):
-        [landed] = keys.enqueue([flush], using=using)
-        if landed.admission is Admission.RETURN and first_message(sequence, using=using) is None:
-            # The existing flush may be waiting to retry a message that is gone.
+        [enqueued] = keys.enqueue([flush], using=using)
+        if enqueued.admission is Admission.RETURN and first_message(sequence, using=using) is None:
+            # A job exists, but the sequence is empty. The job may be delayed for a retry of a message that
+            # was deleted since, so make it due now.
             flush_now([flush], using=using)
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
         failpoint("outgoing: row written")
 
 
 def ensure_flushes(flushes: Iterable[NewJob], *, using: str) -> None:
-    """Enqueue flushes, except for sequences whose flush is still waiting to start."""
+    """Enqueue the jobs that send sequences, except where a sequence already has one waiting to start."""
     for flush in flushes:
         keys.enqueue([flush], skip_refused=True, using=using)
 
 
 def ensure_flushes_without_waiting(flushes: Collection[NewJob], *, using: str) -> None:
-    """Enqueue flushes, but skip locked keys: the transaction that holds a key enqueues a flush anyway."""
+    """Enqueue the jobs that send sequences, but skip any job whose key another transaction has locked.
+
+    That transaction is enqueueing the same job anyway.
+    """
     for flush in flushes:
         try:
             with write_transaction(using):
@@ -62,7 +67,7 @@ def ensure_flushes_without_waiting(flushes: Collection[NewJob], *, using: str) -
 
 
 def flush_now(flushes: Iterable[NewJob], *, using: str) -> None:
-    """Enqueue flushes, and make those that already exist due now."""
+    """Enqueue the jobs that send sequences. If such a job already exists, make it due now."""
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
         ensure_flushes([flush._replace(intent=intent)], using=using)
@@ -70,41 +75,43 @@ def flush_now(flushes: Iterable[NewJob], *, using: str) -> None:
 
 def first_message(sequence: str, *, using: str) -> Outgoing | None:
     """Return the next message of a sequence."""
-    # Filter by a range. With an equality, PostgreSQL may scan the primary key past all other sequences' rows.
+    # Use >= instead of =, so that PostgreSQL uses the index on the sequence. With =, it may scan the primary
+    # key through the rows of all other sequences.
     rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
-    if connections[using].vendor == "sqlite":  # on SQLite, the next sequence's row may be unreadable
+    # On SQLite, filter exactly as well: the range may find another sequence's row, which may be corrupted.
+    if connections[using].vendor == "sqlite":
         rows = rows.filter(sequence=sequence)
     row = rows.first()
     return row if row is not None and row.sequence == sequence else None
 
 
-def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> SendOutcome:
-    """Send a message by calling ``confirmed``. Delete the row, or store the refusal that the call returns.
+def send(row: Outgoing, publish: Callable[[], str | None], *, using: str) -> SendOutcome:
+    """Send a sequence's message by calling ``publish``, which returns an error text or None.
 
-    The row lock only keeps two flushes from sending the same message. SQLite takes no lock, because there a
-    lock would block all writers.
+    On success the message's row is deleted. Otherwise the error is stored in it. The row is locked meanwhile,
+    so that two jobs don't send the same message, except on SQLite, where a lock would block all writers.
     """
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
     with write_transaction(using) if has_row_locks(using) else nullcontext():
         if not skip_locked(rows, using=using).values_list("pk"):
             return SendOutcome.LOCKED if rows.exists() else SendOutcome.GONE
-        if refusal := confirmed():
+        if refusal := publish():
             rows.update(refusal=refusal)
             return SendOutcome.REFUSED
         rows._raw_delete(using)
     return SendOutcome.GONE
 
 
-def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
+def discard(row_ids: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
     """Delete messages without sending them, record who did it, and let their sequences continue now."""
-    rows = Outgoing.objects.using(using).filter(pk__in=numbers)
+    rows = Outgoing.objects.using(using).filter(pk__in=row_ids)
     with write_transaction(using):
         flush_now(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
-        # Lock the rows, or a message that a flush is sending right now would be recorded as deleted.
+        # Lock the rows first. Otherwise a message that is being sent right now would be logged as deleted.
         found = list(lock_rows(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
         rows._raw_delete(using)
         done = {"at": clock.read(using), "actor": actor[:ACTOR_LENGTH], "verb": "delete_message"}
         Action.objects.using(using).bulk_create(
-            Action(queue=MESSAGES, result="removed", detail=f"{sequence} #{number}", **done)
-            for number, sequence in found
+            Action(queue=MESSAGES, result="removed", detail=f"{sequence} #{row_id}", **done)
+            for row_id, sequence in found
         )

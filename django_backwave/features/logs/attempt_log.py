@@ -14,27 +14,32 @@ from django_backwave.worker.running.errors import to_storable_text
 HEAD_LENGTH = 8_000
 TAIL_LENGTH = 24_000
 
-#: The delay before a running attempt's new lines are written. A full log waits longer, as it costs more.
+#: The delay before a running attempt's new log lines are written to the database. A log that has reached its
+#: maximum length is written less often, because each write replaces the whole text.
 WRITE_DELAY_SECONDS = 2.0
 FULL_LOG_WRITE_DELAY_SECONDS = 5.0
 
-#: One lock for all logs, because most never get a line. Reentrant, because a finalizer may log under it.
+#: One lock is shared by all logs, since most logs stay empty and don't need their own. It is reentrant,
+#: because garbage collection may run a ``__del__`` method that logs while the lock is held.
 _lock = threading.RLock()
 
 
 class AttemptLog:
-    """One attempt's log. Thread-safe. It has no reference to its attempt, which would make a cycle."""
+    """Buffers one attempt's log lines in memory until they are written. Thread-safe.
+
+    It keeps no reference to the attempt object, because that would create a reference cycle.
+    """
 
     row_id: UUID | None = None  # set when the first write is tried
     is_dropped = False
-    size = 0  # characters after the head
+    size = 0  # the number of buffered characters, not counting those in ``_head``
     _head = ""
     _omitted_lines = 0
 
     def __init__(
         self, job: Claimed, changed: Callable[["AttemptLog", float], None], *, keeps_all: bool
     ) -> None:
-        """``changed`` is called with the log, and the seconds within which it should be written."""
+        """Create an empty log. On a change, ``changed`` is called with the log and its write delay."""
         self._numbers = job.job_id, job.attempt, job.start_number
         self._changed, self._keeps_all = changed, keeps_all
         self._rest: list[str] = []
@@ -42,7 +47,8 @@ class AttemptLog:
 
     def add(self, text: str) -> None:
         """Append text. If the log grows too long, drop lines from its middle."""
-        if self.is_dropped or os.getpid() != self._pid:  # in a fork, the lock may be held forever
+        # Ignore lines in a forked child: if another thread held the lock at the fork, it stays held there.
+        if self.is_dropped or os.getpid() != self._pid:
             return
         with _lock:
             self._rest.append(text)
@@ -52,7 +58,10 @@ class AttemptLog:
         self._changed(self, FULL_LOG_WRITE_DELAY_SECONDS if self._omitted_lines else WRITE_DELAY_SECONDS)
 
     def end(self, *, succeeded: bool) -> None:
-        """Have the log written or deleted immediately. A handler that is overdue may still add to it."""
+        """At the attempt's end, have the log written now, or deleted if logs of successes are not kept.
+
+        A handler that runs on after its timeout may still add lines.
+        """
         self.is_dropped = succeeded and not self._keeps_all
         if self.size:
             self._changed(self, 0.0)

@@ -18,7 +18,8 @@ from django_backwave.client import registry
 from django_backwave.features.logs import text
 from django_backwave.worker.running.state import running_job
 
-#: These loggers report each attempt's start and end, which the job's page shows anyway.
+#: Records of these loggers are not stored: they only report an attempt's start and end, which the job's page
+#: in the admin already shows.
 _IGNORED_LOGGERS = (
     "django_backwave.worker",
     "django.tasks",
@@ -27,7 +28,8 @@ _IGNORED_LOGGERS = (
     "celery.worker",
 )
 
-#: Tests enable INFO with this otherwise unused level. It marks records that only the job's log may get.
+#: In tests, job loggers are set to this otherwise unused level to enable INFO. Their records below WARNING
+#: then go only to the job's stored log, and not to the project's log handlers.
 _CAPTURE_ONLY_LEVEL = logging.INFO - 1
 
 #: Functions that are called before a job's log record goes to the project's log handlers.
@@ -35,7 +37,10 @@ before_handlers: list[Callable[[], None]] = []
 
 
 def start_capturing() -> None:
-    """Start capturing in a worker. Call it after Celery's logging setup, or it overrides ``--loglevel``."""
+    """Start copying handlers' log records into their jobs' logs in this worker.
+
+    Call this after Celery's logging setup. Otherwise the levels set here would override ``--loglevel``.
+    """
     _patch_call_handlers()
     for logger in [] if logging.root.handlers else _unconfigured_job_loggers():
         logger.setLevel(logging.INFO)
@@ -43,7 +48,7 @@ def start_capturing() -> None:
 
 @contextmanager
 def capture_in_test() -> Iterator[None]:
-    """Capture what a worker would. The test's own log handlers get no more records than before."""
+    """Capture jobs' logs during a test as a worker would, without sending more to the test's log handlers."""
     _patch_call_handlers()
     loggers = _unconfigured_job_loggers()
     for logger in loggers:
@@ -74,17 +79,19 @@ def _patch_call_handlers() -> None:
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
         job, log = running_job.get()
         if job is not None:
-            # Formatters read the record's ``__dict__``. Values from the job's own ``extra`` take precedence.
+            # Add the job to the record for formatters, without overwriting values passed in ``extra``.
             vars(record).setdefault("job_id", str(job.job_id))
             vars(record).setdefault("job_name", job.name)
-            if event := text.structlog_event(record):  # structlog's formatter prints only the event's entries
+            # structlog's formatter ignores the record's attributes, so add them to its event dict too.
+            if event := text.structlog_event(record):
                 record.msg = event | {
                     name: event.get(name, vars(record)[name]) for name in text.JOB_ATTRIBUTES
                 }
             for function in before_handlers:
                 function()
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _CAPTURE_ONLY_LEVEL:
-            original(self, record)  # first, because the handlers' filters may remove secrets from the record
+            # Call the project's handlers before storing the record, because their filters may remove secrets.
+            original(self, record)
         if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
             log.add(text.format_record(_apply_handler_filters(self, record)))
 
@@ -92,9 +99,10 @@ def _patch_call_handlers() -> None:
 
 
 def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:
-    """Apply the log handlers' filters, which may remove secrets, to a record below all handlers' levels.
+    """Run the log handlers' filters on a record whose level was too low to reach any of those handlers.
 
-    The filters of Django's mail handler are skipped, because they usually count records to limit the mails.
+    The filters may remove secrets, which must not be stored in the job's log. The filters of Django's mail
+    handler are skipped, because they usually count records to limit the number of mails.
     """
     handlers, above = list(logger.handlers), logger
     while above.propagate and above.parent is not None:
@@ -105,7 +113,7 @@ def _apply_handler_filters(logger: logging.Logger, record: logging.LogRecord) ->
             try:
                 if isinstance(changed := handler.filter(record), logging.LogRecord):
                     record = changed
-            except Exception:  # the filter wasn't written for such a record, and may have left a secret in it
+            except Exception:  # the failed filter may have left a secret in the record, so blank its text
                 record.msg, record.args, record.exc_info = "[a filter has failed]", None, None
     return record
 

@@ -31,7 +31,8 @@ def _wait_for_last_lines(job_id: UUID, using: str) -> None:
     just_ended = Attempt.objects.using(using).filter(
         job_id=job_id,
         finished_at__range=(clock.add_seconds(now, -LOG_WRITE_SECONDS), now),
-        worker__in=Worker.objects.values("name"),  # the test helpers have no row, and write immediately
+        # Only real workers write logs late. Test helpers have no ``Worker`` row, and write immediately.
+        worker__in=Worker.objects.values("name"),
     )
     if just_ended.exists():
         time.sleep(LOG_WRITE_SECONDS)

@@ -8,10 +8,10 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
-#: The most characters of one record.
+#: The most characters that are stored of one log record.
 MAX_RECORD_LENGTH = 4_000
 
-#: How many characters of a longer record are taken from its beginning. The rest comes from its end.
+#: A record that is too long loses its middle. This many characters of its beginning are kept.
 RECORD_HEAD_LENGTH = 1_000
 
 #: Finds the time and the level of each record in a log.
@@ -20,7 +20,8 @@ RECORD_START = re.compile(r"^(\d{4}-\d\d-\d\dT[\d:.]{12}Z) (\S+)", re.MULTILINE)
 #: The attributes that are added to each log record of a job.
 JOB_ATTRIBUTES = ("job_id", "job_name")
 
-#: The keys of structlog events whose values the stored line, or the job's page, shows anyway.
+#: These keys of a structlog event are left out of the stored line, because their values are already shown
+#: elsewhere in the line or on the job's page.
 _REDUNDANT_EVENT_KEYS = {"event", "level", "logger", "timestamp", "exc_info", "exception", *JOB_ATTRIBUTES}
 
 _FORMATTER = logging.Formatter()

@@ -1,8 +1,8 @@
 """Decides whether a runner starts a job of its batch, or the worker takes that job back.
 
-For each follower (a job after the first), the worker writes one byte, a *permit*, to a socket from which both
-sides read. The kernel gives each byte to only one reader. So no job is both started and taken back, even if
-one side is frozen or killed.
+For each job of a batch after the first, the worker writes one byte, a *permit*, to a socket. The runner reads
+a permit to start a job, and the worker reads the remaining permits to take jobs back. The kernel gives each
+byte to only one reader, so no job is both started and taken back, even if one side is frozen or killed.
 """
 
 import os
@@ -10,15 +10,18 @@ import select
 import socket
 from contextlib import suppress
 
-#: Larger than the number of jobs that a worker prefetches, so that one read empties the socket.
+#: A batch has fewer jobs than this, and each has one byte in the socket, so one read empties the socket.
 _MAX_READ_BYTES = 4096
 
 
 class Permits:
-    """The worker's side of the permits. It holds both socket ends; the runner inherits ``descriptor``."""
+    """The worker's side of the socket that holds one byte (a permit) per job that the runner may start.
+
+    The runner inherits ``descriptor``, and reads the permits from it.
+    """
 
     def __init__(self, channel: socket.socket) -> None:
-        """``channel`` is the socket that closes if the runner dies. Raises OSError."""
+        """Create the socket pair. ``channel`` is watched to notice the runner's death. Raises OSError."""
         self._worker_end, self._runner_end = socket.socketpair()
         self._worker_end.setblocking(False)
         self._runner_end.setblocking(False)
@@ -28,13 +31,13 @@ class Permits:
         self.descriptor = self._runner_end.fileno()
 
     def give(self, count: int) -> None:
-        """Allow the runner to start ``count`` followers. Call this before the batch is sent."""
-        # Drop the wakeup that ended the last batch.
+        """Allow the runner to start ``count`` jobs after the batch's first. Call this before sending it."""
+        # Discard the byte with which the runner signalled the end of the previous batch.
         _read_and_count(self._worker_end.fileno(), _MAX_READ_BYTES)
         self._worker_end.send(bytes(count))
 
     def take_back(self) -> int:
-        """Revoke the permits that the runner has not taken, and return their number."""
+        """Stop the runner from starting more jobs of its batch, and return how many it has not started."""
         return _read_and_count(self.descriptor, _MAX_READ_BYTES)
 
     def wait(self, seconds: float) -> None:
@@ -48,18 +51,21 @@ class Permits:
 
 
 def take_permit(descriptor: int) -> bool:
-    """In the runner: take the permit for the next follower, if there is one."""
+    """In the runner: return whether the batch's next job may start, by reading one byte from the socket."""
     return bool(_read_and_count(descriptor, 1))
 
 
 def signal_batch_end(descriptor: int) -> None:
-    """In the runner: tell the worker that no more permits will be taken. Call it before the last report."""
+    """In the runner: tell the worker that no more jobs of the batch will start.
+
+    Call this before sending the report of the batch's last job.
+    """
     with suppress(OSError):
         os.write(descriptor, b"\0")
 
 
-def _read_and_count(descriptor: int, most: int) -> int:
+def _read_and_count(descriptor: int, max_bytes: int) -> int:
     try:
-        return len(os.read(descriptor, most))
+        return len(os.read(descriptor, max_bytes))
     except OSError:  # the socket is empty, or a handler has closed it
         return 0

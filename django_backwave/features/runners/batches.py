@@ -1,9 +1,9 @@
 """Sends a runner several quick jobs together, which saves both processes a wakeup per job.
 
-A *batch* is a slot's attempt plus its *followers*: prefetched attempts that the slot has reserved. The runner
-needs a permit to start each follower (see ``batch_permits.py``). The slot's thread sleeps until the runner
-signals the end of the batch, or for ``RESERVATION_SECONDS``, and then revokes the remaining permits. After
-that the runner can start nothing more, so only its last attempt is ever stopped or killed.
+A *batch* is a slot's attempt plus some prefetched attempts that the slot has reserved. The runner needs a
+permit to start each of these extra attempts (see ``batch_permits.py``). The slot's thread sleeps until the
+runner signals the end of the batch, or for ``RESERVATION_SECONDS``, and then revokes the remaining permits.
+After that the runner can start nothing more, so only its last attempt is ever stopped or killed.
 """
 
 from functools import partial
@@ -14,31 +14,36 @@ from django_backwave.features.runners.runner import Runner
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 
-#: After this time, followers that have not started are released to run in any slot.
+#: The jobs of a batch that the runner has not started after this time are taken back, to run in any slot.
 RESERVATION_SECONDS = 0.05
 
-#: The most characters in a follower's payload. A follower that is taken back has to be sent a second time.
+#: A job with a longer payload is not added to a batch. If the worker took it back from the batch, the payload
+#: would have to be sent to a runner twice.
 MAX_FOLLOWER_PAYLOAD_LENGTH = 10_000
 
 
-def run_batch(slots: Slots, first: ParentExecution, runner: Runner, most: float) -> Report:
-    """Run an attempt and up to ``most`` followers. Return one report, and pass the others to ``slots``."""
-    followers: list[ParentExecution] = []
+def run_batch(slots: Slots, first: ParentExecution, runner: Runner, max_extra: float) -> Report:
+    """Run the attempt ``first``, and up to ``max_extra`` prefetched attempts after it, in one runner.
+
+    The report of the last attempt that ran is returned. The other reports go to ``slots.finished()``.
+    """
+    extra_attempts: list[ParentExecution] = []
     permits = runner.permits
     if permits is not None and first.can_batch:
-        followers = slots.reserve(permits, most=most, fits=partial(_can_join_batch, first, runner))
-    death = first.send(runner, followers)
-    if permits is not None and followers:
+        extra_attempts = slots.reserve(permits, most=max_extra, fits=partial(_can_join_batch, first, runner))
+    death = first.send(runner, extra_attempts)
+    if permits is not None and extra_attempts:
         permits.wait(0.0 if death else RESERVATION_SECONDS)
-        followers = slots.end_reservation(permits)
+        extra_attempts = slots.end_reservation(permits)
     current = first
-    while followers and not (death := death or current.read_until_ended(runner)):
+    while extra_attempts and not (death := death or current.read_until_ended(runner)):
         slots.finished(current.build_final_report())
-        earlier, current = current, followers.pop(0)
+        earlier, current = current, extra_attempts.pop(0)
         current.mark_started_after(earlier, runner)
     report = current.watch_until_end(runner, death)
-    for follower in followers:  # the runner took their permits, but died before their reports were read
-        slots.finished(follower.report_possibly_started())
+    # The runner was allowed to start the remaining attempts, but died before their reports were read.
+    for attempt in extra_attempts:
+        slots.finished(attempt.report_possibly_started())
     return report
 
 
@@ -48,6 +53,7 @@ def _can_join_batch(first: Execution, runner: Runner, other: Execution) -> bool:
         and other.can_batch
         and (other.may_use_fork or not runner.is_fork)
         and other.switch.reason is None
-        and other.switch.lease_ends >= first.switch.lease_ends  # the runner knows only the first lease
+        # The runner watches only the first job's lease, so no other lease in the batch may end sooner.
+        and other.switch.lease_ends >= first.switch.lease_ends
         and len(other.job.payload) <= MAX_FOLLOWER_PAYLOAD_LENGTH
     )

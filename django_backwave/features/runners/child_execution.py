@@ -34,7 +34,10 @@ class LogToWorker:
         self._sender_pid: int | None = os.getpid()
 
     def add(self, text: str) -> None:
-        """Send the text in chunks that a signal handler can't interrupt. A forked child sends nothing."""
+        """Send log text to the worker. Do nothing in a process that the handler has forked.
+
+        The text is split into chunks that each take one write, so a signal can't leave a message half sent.
+        """
         with suppress(ConnectionError):  # the worker is gone, and the runner is about to notice
             for start in (
                 range(0, len(text), messages.SINGLE_WRITE_LENGTH) if os.getpid() == self._sender_pid else ()
@@ -49,7 +52,10 @@ class LogToWorker:
 
 
 class ChildExecution(Execution):
-    """Runs an attempt, and immediately sends the worker whatever it would need if the runner then died."""
+    """Runs an attempt inside a runner.
+
+    Each change, such as a commit, is sent to the worker immediately, in case the runner then dies.
+    """
 
     switch: MirroredSwitch
 
@@ -72,9 +78,9 @@ class ChildExecution(Execution):
         self._in_handler = False
 
     def report_to_error_trackers(self, report: Report) -> bool:
-        """Give error trackers the real exception of a job's last attempt. Return whether that was done.
+        """If this failure dead-letters the job, send the exception to error trackers. Return whether it was.
 
-        The worker normally does this after writing the outcome, but it has only the exception's text.
+        For a job in a thread, the worker does this. Here only the runner has the exception object.
         """
         if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or report.is_expected:
             return False
@@ -86,10 +92,10 @@ class ChildExecution(Execution):
 
     @property
     def must_end_batch(self) -> bool:
-        """Whether the worker has work to do before the runner may start the next job.
+        """Whether the runner must skip the rest of its batch, so that the worker can act on this attempt.
 
-        The worker must read the progress before the next job overwrites it, and must kill the subprocesses of
-        a handler that was stopped or has failed.
+        The worker must read any progress before the next job overwrites it in shared memory. It must also
+        kill the subprocesses of a handler that was stopped or has failed.
         """
         return (
             self.notes.unwritten_progress is not None
@@ -103,7 +109,7 @@ class ChildExecution(Execution):
         return self._in_handler and (self.recorded is None or self.is_committed)
 
     def close(self) -> None:
-        """Detach from the shared page, and break all reference cycles through this attempt.
+        """Stop using the shared memory, and break all reference cycles through this attempt.
 
         A cycle would keep the payload in memory for hundreds of jobs, until the garbage collector runs.
         """
@@ -118,12 +124,12 @@ class ChildExecution(Execution):
         self._send(messages.FailureCountChanged(failures, max_attempts))
 
     def set_step_timeout(self, seconds: float | None) -> None:
-        """Have the worker watch a step's timeout."""
+        """Set the running step's timeout, and send it to the worker, which enforces it."""
         super().set_step_timeout(seconds)
         self._send(messages.StepTimeoutChanged(seconds))
 
     def before_mark(self) -> None:
-        """Exit before recording a step if this is a forked child, or the runner is about to be killed."""
+        """Exit instead of recording a step, if the handler forked this process or a kill is pending."""
         forked_children.exit_if_forked(self._pid)
         self.switch.die_if_kill_pending()
 
@@ -134,7 +140,8 @@ class ChildExecution(Execution):
         return Notes(on_progress=self._share_progress)
 
     def _prepare_call(self, task: BackWaveTask, *, on_loop: bool) -> Callable[[], Any] | Outcome:
-        if self.handler.is_async:  # the runner's code may be newer than the worker's
+        # The worker found the handler to be synchronous, but the runner may have loaded newer code.
+        if self.handler.is_async:
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
         call = super()._prepare_call(task, on_loop=on_loop)
         return partial(self._call_and_stop_timers, call) if callable(call) else call
@@ -162,8 +169,8 @@ class ChildExecution(Execution):
 
         try:
             with super()._success_transaction(announced, waits=waits):
-                # Announce the commit first. The handler's own ``on_commit`` functions may be slow, and the
-                # runner must not be killed for a lost lease while they run.
+                # Tell the worker of the commit before the handler's ``on_commit`` functions run. The commit
+                # ends the lease, so the worker would otherwise kill the runner if those functions are slow.
                 on_commit_first(connections[self.using], self._on_committed)
                 yield
         finally:

@@ -19,9 +19,10 @@ def other_thread_names() -> list[str]:
 
 
 class LockSnapshot:
-    """All locks of this process. Create it just before a fork, and query it in the single-threaded child.
+    """A list of all lock objects in this process, to check after a fork whether any of them is held.
 
-    Searching for the locks in the child would write to every object, and so copy every memory page.
+    Create it just before the fork, and query it in the child. Searching for the locks in the child would
+    change every object's reference count, and so copy all the memory that it shares with its parent.
     """
 
     def __init__(self) -> None:
@@ -32,15 +33,15 @@ class LockSnapshot:
         self._conditions = [each for each in found if isinstance(each, threading.Condition)]
         self._locks = [each for each in found if not isinstance(each, threading.Condition)]
         stacks = [frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident()]
-        # A module is locked until its import has ended.
+        # An import that is running in another thread counts as a held lock, because it locks its module.
         self._is_importing = any(
             frame.f_code.co_name == "<module>" for each in stacks for frame, _ in traceback.walk_stack(each)
         )
 
     def any_is_held(self) -> bool:
         """Whether any lock is held, or another thread was in the middle of an import."""
-        # Two kinds of held locks are harmless: those on which the waiters of a ``Condition`` block, and
-        # (before Python 3.13) the one that a ``Thread`` holds while it is alive.
+        # Two kinds of held locks are harmless: those that ``Condition.wait()`` creates for each waiting
+        # thread, and (before Python 3.13) the one that a ``Thread`` holds while it is alive.
         waiters = [each for one in self._conditions for each in vars(one).values() if isinstance(each, deque)]
         groups = (*waiters, vars(threading.main_thread()).values())
         harmless = {id(each) for group in groups for each in group}

@@ -49,13 +49,14 @@ def _read_reply(pipe: int, *, within: float) -> int | None:
 class _ForkedProcess:
     """The part of ``Popen``'s interface that ``Runner`` needs, for a child of the fork server."""
 
-    def __init__(self, pid: int, answers: int) -> None:
-        self.pid, self._reply_pipe = pid, answers
+    def __init__(self, pid: int, reply_pipe: int) -> None:
+        self.pid, self._reply_pipe = pid, reply_pipe
         self.life = ProcessWatch(pid)
         self._code: int | None = None
 
     def poll(self) -> int | None:
-        return UNKNOWN_EXIT_CODE if self.life.has_exited else None  # ``wait`` reads the real exit code
+        # Return a placeholder for an ended process. Only ``wait`` reads the real exit code from the server.
+        return UNKNOWN_EXIT_CODE if self.life.has_exited else None
 
     def wait(self, timeout: float | None = None) -> int:
         began = clock.monotonic()
@@ -78,18 +79,20 @@ class ForkedRunner(Runner):
 
     is_fork = True
 
-    def __init__(self, launch: LaunchConfig, template: "ForkServer") -> None:
-        self._fork_server = template
+    def __init__(self, launch: LaunchConfig, fork_server: "ForkServer") -> None:
+        self._fork_server = fork_server
         super().__init__(launch)
 
-    def _spawn(self, launch: LaunchConfig, files: tuple[int, ...], ours: ExitStack) -> _ForkedProcess:
-        answers, theirs = os.pipe()
-        ours.callback(os.close, answers)
+    def _spawn(self, launch: LaunchConfig, files: tuple[int, ...], cleanup: ExitStack) -> _ForkedProcess:
+        reply_pipe, server_end = os.pipe()
+        cleanup.callback(os.close, reply_pipe)
         try:
-            fork = _ForkedProcess(self._fork_server.fork(launch.number, [theirs, *files], answers), answers)
+            fork = _ForkedProcess(
+                self._fork_server.fork(launch.number, [server_end, *files], reply_pipe), reply_pipe
+            )
         finally:
-            os.close(theirs)
-        ours.callback(fork.life.close)
+            os.close(server_end)
+        cleanup.callback(fork.life.close)
         return fork
 
 
@@ -98,14 +101,14 @@ class ForkServer:
 
     def __init__(self, serve: Callable[[socket.socket], object]) -> None:
         """Fork this process. The fork calls ``serve`` with its end of a socket, and exits. Raises OSError."""
-        self._socket, theirs = socket.socketpair()
+        self._socket, server_end = socket.socketpair()
         self._lock = threading.Lock()
-        with theirs:
+        with server_end:
             self.pid = os.fork()
             if not self.pid:
                 try:
                     self._socket.close()
-                    serve(theirs)
+                    serve(server_end)
                 except BaseException:
                     traceback.print_exc()
                 finally:
@@ -114,7 +117,7 @@ class ForkServer:
         self._is_closed = False
 
     def wait_until_ready(self) -> bool:
-        """Wait for the server's first reply, and return whether it came. If not, close the server."""
+        """Wait until the fork server reports that it is ready, and return whether it did. If not, kill it."""
         if _read_reply(self._socket.fileno(), within=START_TIMEOUT_SECONDS) is None:
             self.close()
         return not self._is_closed
@@ -127,14 +130,14 @@ class ForkServer:
                 self._kill_and_warn("has ended")
             return not self._is_closed
 
-    def fork(self, index: int, files: list[int], answers: int) -> int:
+    def fork(self, index: int, files: list[int], reply_pipe: int) -> int:
         """Ask the server to fork a runner, and return the runner's pid. Raises OSError."""
         with self._lock:
             if self._is_closed:
                 raise OSError("its template has ended")
             socket.send_fds(self._socket, [INT_MESSAGE.pack(index)], files)
             end = clock.monotonic() + FORK_TIMEOUT_SECONDS
-            while (pid := _read_reply(answers, within=POLL_INTERVAL_SECONDS)) is None:
+            while (pid := _read_reply(reply_pipe, within=POLL_INTERVAL_SECONDS)) is None:
                 if self._life.has_exited or clock.monotonic() >= end:
                     how = (
                         "has ended"

@@ -47,11 +47,11 @@ def start(run: Callable[[InheritedResources], object], line: SupervisorChannel |
     hooks.around_hooks()
     connections.close_all()
     close_caches()
-    _flush_telemetry()  # otherwise every runner would send the same buffered events
+    _flush_telemetry()  # otherwise each forked runner would inherit the buffered events, and send them again
     gc.collect()
     end = clock.monotonic() + LOCK_WAIT_SECONDS
     try:
-        while not (template := _spawn_fork_server(run, line)).wait_until_ready():
+        while not (server := _spawn_fork_server(run, line)).wait_until_ready():
             if clock.monotonic() >= end:
                 threads = ",".join(other_thread_names()) or "none"
                 logger.info(
@@ -63,34 +63,39 @@ def start(run: Callable[[InheritedResources], object], line: SupervisorChannel |
         logger.warning("action=no_template: %s, so runners are not forked", error)
         return None
     logger.info(
-        "action=template_started pid=%s threads=%s", template.pid, ",".join(other_thread_names()) or "none"
+        "action=template_started pid=%s threads=%s", server.pid, ",".join(other_thread_names()) or "none"
     )
-    return template
+    return server
 
 
 def _spawn_fork_server(
-    run: Callable[[InheritedResources], object], line: SupervisorChannel | None
+    run: Callable[[InheritedResources], object], supervisor: SupervisorChannel | None
 ) -> ForkServer:
     worker = os.getpid()
     _flush_streams()
-    # Keep a reference: freeing another thread's connection in the child might end its session on the server.
+    # Keep the other threads' connections referenced. If the child garbage-collected one, that could close a
+    # database session which the parent still uses.
     _kept = connections_of_all_threads()
     locks = LockSnapshot() if other_thread_names() else None
-    gc.freeze()  # a garbage collection would write to every object, and so copy every memory page
+    # Exclude the existing objects from garbage collection. A collection in a forked child would write to each
+    # of them, and so copy all the memory that the child shares with its parent.
+    gc.freeze()
 
-    def serve(end: socket.socket) -> None:
+    def serve(server_end: socket.socket) -> None:
         if locks is not None and locks.any_is_held():
             return
-        _flush_streams()  # stream locks can't be inspected: if one is held, hang here and not in a runner
-        # As with a runner, only the worker may stop this process.
+        # The locks of stdout and stderr can't be inspected, so test them by flushing. If one is held, this
+        # process hangs and the worker forks a new one, which is better than a hang in every runner.
+        _flush_streams()
+        # Ignore SIGTERM and similar signals, because only the worker may stop the fork server.
         with signals.handling_stop_signals(lambda *_: None):
             os.setsid()
             os.dup2(devnull := os.open(os.devnull, os.O_RDWR), 0)
             if devnull:
                 os.close(devnull)
-            if line is not None:
-                line.close()
-            _ForkServerLoop(worker, end, run).serve()
+            if supervisor is not None:
+                supervisor.close()
+            _ForkServerLoop(worker, server_end, run).serve()
 
     return ForkServer(serve)
 
@@ -110,8 +115,10 @@ def _flush_telemetry() -> None:
 
 
 class _ForkServerLoop:
-    def __init__(self, worker: int, end: socket.socket, run: Callable[[InheritedResources], object]) -> None:
-        self._worker_pid, self._socket, self._run = worker, end, run
+    def __init__(
+        self, worker: int, server_end: socket.socket, run: Callable[[InheritedResources], object]
+    ) -> None:
+        self._worker_pid, self._socket, self._run = worker, server_end, run
         self._runners: dict[BaseProcess, int] = {}  # runner -> the pipe for its exit code
         self._start_method = multiprocessing.get_start_method(allow_none=True)
         self._wakeup_reader, self._wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -132,7 +139,7 @@ class _ForkServerLoop:
                 self._fork_runner(*request)
 
     def _read_request(self) -> list[int]:
-        """Return a runner's index, reply pipe and descriptors; an empty list if the socket is closed."""
+        """Read a fork request: the runner's index and file descriptors. Empty if the socket is closed."""
         try:
             data, files, _, _ = socket.recv_fds(
                 self._socket, INT_MESSAGE.size, len(InheritedResources._fields)
@@ -143,41 +150,44 @@ class _ForkServerLoop:
             os.set_inheritable(descriptor, False)
         return [*INT_MESSAGE.unpack(data), *files] if files else []
 
-    def _fork_runner(self, index: int, answers: int, *files: int) -> None:
+    def _fork_runner(self, index: int, reply_pipe: int, *files: int) -> None:
         setsid_reader, setsid_writer = os.pipe()
-        own = InheritedResources(__version__, self._worker_pid, *files)._replace(number=index)
-        arguments = own, [setsid_reader, setsid_writer, answers]
+        inherited = InheritedResources(__version__, self._worker_pid, *files)._replace(number=index)
+        arguments = inherited, [setsid_reader, setsid_writer, reply_pipe]
         runner = multiprocessing.get_context("fork").Process(target=self._become_runner, args=arguments)
         try:
             runner.start()
         except OSError as error:
-            _write_reply(answers, -(error.errno or 1))
-            os.close(answers)
+            _write_reply(reply_pipe, -(error.errno or 1))
+            os.close(reply_pipe)
         finally:
             for descriptor in (setsid_writer, *files):
                 os.close(descriptor)
         if runner.pid is not None:
-            # Wait until the runner has its own session. The worker may kill that as soon as it has the pid.
+            # Wait until the runner has called setsid() before reporting its pid. The worker may kill the
+            # runner's process group as soon as it has the pid, so that group must exist by then.
             os.read(setsid_reader, 1)
-            _write_reply(answers, runner.pid)
-            self._runners[runner] = answers
+            _write_reply(reply_pipe, runner.pid)
+            self._runners[runner] = reply_pipe
         os.close(setsid_reader)
 
-    def _become_runner(self, own: InheritedResources, pipes: list[int]) -> None:
+    def _become_runner(self, inherited: InheritedResources, pipes: list[int]) -> None:
         os.setsid()
         signal.set_wakeup_fd(self._previous_wakeup_fd)
         signal.signal(signal.SIGCHLD, self._previous_sigchld or signal.SIG_DFL)
         self._socket.close()
         for descriptor in (*pipes, self._wakeup_reader, self._wakeup_writer, *self._runners.values()):
             os.close(descriptor)
-        # An inherited ``atexit`` function might delete a folder, or end a subprocess, that all runners use.
+        # Drop the inherited ``atexit`` functions. At this runner's exit, one of them might delete a folder or
+        # end a subprocess that the other runners still use.
         termination.clear_atexit_functions()
         atexit.register(logging.shutdown)
         atexit.register(_flush_telemetry)
-        multiprocessing.set_start_method(self._start_method, force=True)  # a handler may choose its own
+        # Undo the start method that this fork has set, so that a handler can still call set_start_method().
+        multiprocessing.set_start_method(self._start_method, force=True)
         if (numpy := sys.modules.get("numpy.random")) is not None:
-            numpy.seed()  # Python reseeds only its own ``random`` after a fork
-        self._run(own)
+            numpy.seed()  # NumPy isn't reseeded after a fork, so all runners would get the same numbers
+        self._run(inherited)
 
     def _reap_runners(self) -> None:
         with suppress(BlockingIOError):

@@ -22,9 +22,10 @@ from django_backwave.worker.database.sessions import ConnectionRoute
 
 
 class RunAttempts(NamedTuple):
-    """The worker's command: run the first of these attempts, and each further one that has a permit.
+    """The worker tells a runner to run these attempts in order.
 
-    Each job comes with the time of its claim. The monotonic clock is the same in all processes of a machine.
+    Each attempt after the first starts only if the worker has not taken it back (see ``batch_permits.py``).
+    ``jobs`` pairs each job with the monotonic time of its claim, which is valid in all local processes.
     """
 
     jobs: list[tuple[Claimed, float]]
@@ -33,7 +34,7 @@ class RunAttempts(NamedTuple):
     marks_using: str
     doubted_at: float  # connections opened before this time may lead to a server that has been replaced
     keeps_logs: bool
-    route: ConnectionRoute  # the route of the database ``marks_using``
+    route: ConnectionRoute  # how the worker connects to the database alias ``marks_using``
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,29 +49,29 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """The runner has got a connection during a shortage, and asks whether it may keep it."""
+    """The runner has connected while the database is short of connections, and asks to keep that one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committing:
-    """An atomic transaction is about to write this success. From now on, its COMMIT may take effect."""
+    """The runner is about to commit an atomic job's success. If it dies now, the outcome is uncertain."""
 
     success: Succeeded
 
 
 @dataclass(frozen=True, slots=True)
 class RolledBack:
-    """The transaction of ``Committing`` has certainly not committed."""
+    """The atomic job's transaction, announced earlier by ``Committing``, has been rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The transaction of ``Committing`` has committed. Its ``on_commit`` functions run next."""
+    """The atomic job's transaction has committed. The runner calls the ``on_commit`` functions next."""
 
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The handler has left ``context.atomic()``, and continues without a lease."""
+    """The handler's ``context.atomic()`` block has recorded the job's success, but the handler still runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +84,7 @@ class FailureCountChanged:
 
 @dataclass(frozen=True, slots=True)
 class StepTimeoutChanged:
-    """A step with this timeout has begun. None means that the step has ended."""
+    """The runner reports the timeout of a step that has just begun, or None when that step has ended."""
 
     seconds: float | None
 
@@ -103,7 +104,7 @@ class AttemptEnded(NamedTuple):
     outcome: Outcome = RETURNED_NONE
     settled: bool = False
     tags: tuple[tuple[str, str], ...] = ()
-    error_tracked: bool = False  # the runner has sent ``given_up`` with the real exception
+    error_tracked: bool = False  # the runner has already sent the exception to the error trackers
     must_replace_runner: bool = False  # the runner must not get another job
     step: str | None = None  # the step in which the attempt has ended
     step_errors: tuple[str, ...] = ()
@@ -135,13 +136,13 @@ SINGLE_WRITE_LENGTH = 1_000
 
 
 class Channel:
-    """One end of the socket pair."""
+    """Sends and receives pickled messages on one end of the socket between a worker and its runner."""
 
     def __init__(self, end: socket.socket) -> None:
         self.end = end
         self._wait_readable = system.socket_waiter(end)
         self._received = bytearray()
-        self._send_lock = threading.RLock()  # a signal handler may log
+        self._send_lock = threading.RLock()  # reentrant, because a signal handler may log during a send
         self.closed = False  # the other side will send nothing more
 
     def send(self, message: Message) -> None:

@@ -43,17 +43,17 @@ from django_backwave.worker.running.execution import Execution, NotItsTurn
 
 logger = get_logger("worker")
 
-#: A rate-limited job is *out of pace*, and is handed back, if its wait for a runner exceeds both this share
-#: of the interval between two starts and this many seconds. At a slow rate the wait hardly matters, and a
-#: hand-back is expensive, because the start that the job has used up is not refunded.
+#: A rate-limited job that waits too long for a runner would start too close to the next job. So it is
+#: returned to the queue if the wait exceeds both this share of the interval between two starts, and this many
+#: seconds. Shorter delays are tolerated, because a returned job has still used up one start of the limit.
 MAX_DELAY_SHARE = 0.1
 TOLERATED_DELAY_SECONDS = 0.1
 
-#: After this many hand-backs, a job runs even if it is out of pace. Otherwise it could starve, if other jobs
-#: always use up the runner that was started for it.
+#: How often a rate-limited job may be returned to the queue for having waited too long for a runner. After
+#: that it runs anyway. Otherwise it could starve, if other jobs always take the runner started for it.
 MAX_PACE_HAND_BACKS = 5
 
-#: If a runner takes longer than this to start, the job's ``cause`` says so. A faster start is not recorded.
+#: If a runner takes longer than this to start, the delay is recorded in the waiting job's ``cause``.
 SLOW_START_SECONDS = 3.0
 
 
@@ -65,7 +65,7 @@ class RunnerDeath(NamedTuple):
 
 
 class ParentExecution(Execution):
-    """Hands its attempt to a runner, and reports only after the handler's code has stopped running."""
+    """The worker's side of an attempt in a runner. It reports only once the handler has stopped running."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class ParentExecution(Execution):
         is_paused: Callable[[Claimed], bool],
         *args: Any,
     ) -> None:
-        """The other arguments are those of ``Execution``."""
+        """Prepare the attempt. ``args`` are passed on to ``Execution.__init__``."""
         super().__init__(*args)
         task = self.handler.task
         assert task is not None  # noqa: S101 - the add-on only accepts attempts with a task
@@ -85,7 +85,8 @@ class ParentExecution(Execution):
         self._is_paused = is_paused
         self._memory_limit = None if task.max_memory is None else task.max_memory * MEGABYTE
         self._progress: Progress | None = None  # the latest progress read from the runner
-        self._earlier_start = 0.0  # the start time that the runner's previous job left on the shared page
+        # The previous job's start time in shared memory. A different value there means this job has started.
+        self._earlier_start = 0.0
         self._stop_requested_at: float | None = None
         self._ended_message: messages.AttemptEnded | None = None
         self._waiting_since: float | None = None  # set while the attempt waits for a runner
@@ -97,7 +98,7 @@ class ParentExecution(Execution):
 
     @property
     def new_cause(self) -> str | None:
-        """The cause that a job shows while its runner is slow to start, or to call the handler."""
+        """The text to store in the job's ``cause`` while its runner is slow to start; "" to clear it."""
         now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
         if (since := self._waiting_since) is not None and now - since >= SLOW_START_SECONDS:
             return SLOW_RUNNER_CAUSE
@@ -106,7 +107,10 @@ class ParentExecution(Execution):
         return "" if self._runner_wait_seconds >= SLOW_START_SECONDS else super().new_cause
 
     def notify_shutdown(self) -> None:
-        """Stop waiting for a runner: its start may hang, and the handler would have little time left."""
+        """Note the worker's shutdown. If this attempt is still waiting for a runner, stop it now.
+
+        The runner's start may hang, and the handler would have little time left anyway.
+        """
         super().notify_shutdown()
         if self._waiting_since is not None:
             self.request_stop(StopReason.SHUTDOWN)
@@ -114,7 +118,7 @@ class ParentExecution(Execution):
     def run(self) -> Report:
         """Run the attempt in a runner, unless a stop is requested before it starts. Never raises.
 
-        In a batch, the returned report may belong to a follower: see ``batches.run_batch``.
+        If further jobs ran in the same batch, the last one's report is returned (see ``batches.run_batch``).
         """
         self.slot_taken_at = clock.monotonic()
         try:
@@ -163,14 +167,17 @@ class ParentExecution(Execution):
         return self.switch.reason is None
 
     def _is_claim_outdated(self) -> bool:
-        """Whether the job has expired, been paused or fallen out of pace while the runner was starting."""
+        """Whether the job must go back to the queue because of what happened while its runner started.
+
+        The job may have expired, been paused, or been delayed too much for its rate limit.
+        """
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
         return self._is_paused(job) or self._must_hand_back_for_pace()
 
     def _must_hand_back_for_pace(self) -> bool:
-        """Whether the wait for a runner has delayed a rate-limited job so much that it must go back."""
+        """Whether a rate-limited job has waited so long for a runner that it must return to the queue."""
         job = self.job
         if job.spacing is None or self._runner_wait_seconds <= max(
             TOLERATED_DELAY_SECONDS, MAX_DELAY_SHARE * job.spacing
@@ -183,24 +190,27 @@ class ParentExecution(Execution):
         return False
 
     def _hand_back_unstarted(self) -> Report:
-        """Hand the job back as if it had only been prefetched."""
+        """Return the job to the queue as one that was claimed but never started."""
         self.slot_taken_at = None
         return self.report_never_started()
 
     def _wait_for_atomic_turn(self) -> None:
-        """On SQLite, take turns with the worker's other atomic jobs, so that the heartbeat can write."""
-        # Don't count the runner's startup in this wait, or in the job's duration.
+        """On SQLite, make an atomic job wait until the worker's other atomic jobs release the write lock.
+
+        Taking turns leaves gaps in which the heartbeat can write.
+        """
+        # Restart the clock, so that the runner's startup is not counted in this wait or the job's duration.
         self.slot_taken_at = clock.monotonic()
         if self._task.atomic:
             self._turn.enter_context(sqlite_writer_lock(self.using, self._check_while_waiting))
 
     @property
     def can_batch(self) -> bool:
-        """Whether the attempt may run briefly without being watched by the worker."""
+        """Whether the attempt may be part of a batch, during which the worker doesn't monitor the runner."""
         return self._memory_limit is None and not self._task.atomic and self.job.may_prefetch
 
-    def send(self, runner: Runner, followers: Sequence[Execution]) -> RunnerDeath | None:
-        """Send the batch that begins with this attempt. On failure, return why the runner must be killed."""
+    def send(self, runner: Runner, extra_attempts: Sequence[Execution]) -> RunnerDeath | None:
+        """Send this attempt and the rest of its batch. On failure, return why the runner must be killed."""
         self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
         runner.jobs += 1
         runner.page.write_stop_switch(self.switch)
@@ -208,7 +218,7 @@ class ParentExecution(Execution):
         try:
             runner.channel.send(
                 messages.RunAttempts(
-                    jobs=[(each.job, each.claimed_at) for each in (self, *followers)],
+                    jobs=[(each.job, each.claimed_at) for each in (self, *extra_attempts)],
                     worker=self.host.worker,
                     using=self.using,
                     marks_using=marks_using,
@@ -228,7 +238,10 @@ class ParentExecution(Execution):
         runner.jobs += 1
 
     def report_possibly_started(self) -> Report:
-        """Report a follower as released and as started, because nothing proves that it did not start."""
+        """Return the report for a batched attempt whose runner died before reporting on it.
+
+        The job is released, but counts as started, because its handler may have begun to run.
+        """
         self.slot_taken_at = self.started_at = clock.monotonic()
         return self._end_attempt(Released())
 
@@ -244,7 +257,8 @@ class ParentExecution(Execution):
                     return RunnerDeath(runner.describe_end())
                 elif clock.monotonic() - since >= HANDLER_START_TIMEOUT_SECONDS:
                     return RunnerDeath("hung, and was killed")
-            self._handle_message(message)  # before the others, because it has the handler's start time
+            # Handle the final message before the earlier ones, because it supplies the handler's start time.
+            self._handle_message(message)
         except Exception as error:
             return _death_from_socket_error(runner, error)
         finally:
@@ -253,16 +267,19 @@ class ParentExecution(Execution):
         return None
 
     def watch_until_end(self, runner: Runner, death: RunnerDeath | None) -> Report:
-        """Watch a batch's last attempt, unless ``death`` is set. Then release or kill the runner."""
+        """Wait for a batch's last attempt to end, and return its report.
+
+        The runner goes back to the pool, or is ended. If ``death`` is given, it is killed without waiting.
+        """
         try:
             death = death or self._watch(runner)
         except Exception as error:
             death = _death_from_socket_error(runner, error)
         if death is not None:
             return self._kill_and_report(runner, death)
-        assert self._ended_message is not None  # noqa: S101 - ``_watch`` returns None only after this message
+        assert self._ended_message is not None  # noqa: S101 - the runner has sent its last message
         self._read_progress(runner)
-        # A handler that stops on request leaves its subprocesses running, and they would overlap the retry.
+        # Kill the subprocesses that a stopped or failed handler has left, or they would overlap its retry.
         stopped = self.switch.reason is not None or self._failure_left_subprocesses(runner)
         if stopped:
             runner.subprocesses.kill()
@@ -275,7 +292,7 @@ class ParentExecution(Execution):
     def _failure_left_subprocesses(self, runner: Runner) -> bool:
         """Whether the attempt has failed and left subprocesses running.
 
-        The runner is then dismissed too, because it may have kept one of the subprocesses for later jobs.
+        The caller then ends the runner too, because the runner may rely on one of them for later jobs.
         """
         if (
             self._task.is_celery
@@ -341,11 +358,13 @@ class ParentExecution(Execution):
             self.notes.set_progress(progress)
 
     def _sync_stop_switch(self, runner: Runner) -> StopReason | None:
-        """Synchronize the worker's and the runner's stop switches, and return the reason to stop."""
-        # Repeated at each poll, because a heartbeat mistakes the finished job for a lost one.
+        """Copy the lease and any stop request to the runner, and return the reason to stop, if any."""
+        # The commit of an atomic job ends its lease, which each later heartbeat reports as lost. So mark the
+        # job as complete again at every poll.
         if self.is_committed:
             self.switch.complete()
-            # The driver drops the timeout after the success, so the handler could keep its slot forever.
+            # Enforce the timeout here. The worker's driver stops tracking it after the commit, so the handler
+            # could otherwise keep its slot forever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
                 self.switch.request_stop(StopReason.TIMEOUT)
         self.switch.holds_write_lock = runner.page.holds_write_lock
@@ -374,11 +393,13 @@ class ParentExecution(Execution):
     def _memory_used(self, runner: Runner, limit: int) -> int:
         """Return the bytes that count against ``max_memory``."""
         own = runner.size
-        return own + (0 if self._meter is None else self._meter.read(runner.subprocesses, room=limit - own))
+        return own + (
+            0 if self._meter is None else self._meter.read(runner.subprocesses, bytes_left=limit - own)
+        )
 
     def _kill_and_report(self, runner: Runner, death: RunnerDeath) -> Report:
         runner.kill()
-        # The handler may have begun, committed or ended between the last poll and the kill.
+        # Read the runner's last writes: its handler may have begun, committed or ended just before the kill.
         self._read_start_time(runner)
         with suppress(Exception):
             while self._ended_message is None and (message := runner.channel.receive(0.0)) is not None:
@@ -409,7 +430,8 @@ class ParentExecution(Execution):
         if death.reason is None:
             return Failed(error)
         if self.switch.reason is StopReason.SHUTDOWN:
-            return Released(message=RUNNER_KILLED_MESSAGE)  # a step may have run without a record
+            # The message notes the kill, because it may have interrupted a step before that was recorded.
+            return Released(message=RUNNER_KILLED_MESSAGE)
         return outcomes.from_stop_request(self)
 
     def build_final_report(self) -> Report:

@@ -15,19 +15,20 @@ from django_backwave.worker.database import keepalives
 
 CHECK_INTERVAL_SECONDS = 0.25
 
-#: The watchdog waits this much longer than the worker, because the worker's kill also records the stack.
+#: The watchdog waits this much longer than the worker before it kills a handler that ignores a stop request.
+#: The worker should get there first, because it also records the handler's stack.
 KILL_MARGIN_SECONDS = 1.0
 
 
 class ParentWatchdog:
     """Stops a frozen worker's handler from outliving its lease and overlapping the job's next attempt."""
 
-    def __init__(self, inheritance: InheritedResources, *, is_fork: bool) -> None:
-        self._worker, self._stack = inheritance.worker, inheritance.stack
-        # A forked runner's parent is the fork server.
+    def __init__(self, inherited: InheritedResources, *, is_fork: bool) -> None:
+        self._worker, self._stack = inherited.worker, inherited.stack
+        # A forked runner's parent is the fork server, so it must watch the worker by pid, not by getppid().
         self._life = ProcessWatch(self._worker) if is_fork else None
-        # On systems without a signal to request a stack dump, the worker requests it on the shared page.
-        self._page = SharedPage(inheritance.page) if system.STACK_SIGNAL is None else None
+        # On systems without a signal to request a stack dump, the worker requests it through shared memory.
+        self._page = SharedPage(inherited.page) if system.STACK_SIGNAL is None else None
         self.switch: StopSwitch | None = None  # the stop switch of the running attempt
 
     def start(self) -> None:

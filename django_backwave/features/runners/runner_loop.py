@@ -1,4 +1,4 @@
-"""A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread.
+"""A runner's main loop: runs the attempts that its worker sends, one at a time, in the main thread.
 
 A handler must not use SIGRTMIN+9 and SIGRTMIN+10 (on macOS, SIGUSR2), because the runner needs them.
 """
@@ -52,20 +52,28 @@ from django_backwave.worker.running.state import WorkerHost
 from django_backwave.worker.running.threads import base_context
 
 
-def connect_to_worker(inheritance: InheritedResources) -> messages.Channel:
-    """Return the channel to the worker. Call this first: importing the project may need a connection."""
+def connect_to_worker(inherited: InheritedResources) -> messages.Channel:
+    """Open and return the message channel to the worker.
+
+    Call this before importing the project: an import may connect to the database, and the runner reports a
+    refused connection over this channel.
+    """
     connect_retry.install()
-    system.register_stack_dump_signal(inheritance.stack)  # before the imports, which may hang
-    end = system.inherited_socket(inheritance.channel)
-    end.setblocking(True)  # whatever socket.setdefaulttimeout() says
+    # Register this before the project is imported, so that a hanging import gives a stack dump too.
+    system.register_stack_dump_signal(inherited.stack)
+    end = system.inherited_socket(inherited.channel)
+    end.setblocking(True)  # override any timeout that was set with socket.setdefaulttimeout()
     channel = messages.Channel(end)
     connect_retry.forward_refusals_to(channel.send)
-    reserved.current = _RemoteConfirmations(channel, SharedPage(inheritance.page))
+    reserved.current = _RemoteConfirmations(channel, SharedPage(inherited.page))
     return channel
 
 
 class _RemoteConfirmations(reserved.ConnectionConfirmations):
-    """Asks the worker to confirm its connections by a message, and reads the answer from the shared page."""
+    """Asks the worker to confirm that its poller and heartbeat still have their database connections.
+
+    The question is sent as a message, and the answer is read from shared memory.
+    """
 
     def __init__(self, channel: messages.Channel, page: SharedPage) -> None:
         super().__init__(lambda: channel.send(messages.Connected()))
@@ -75,27 +83,28 @@ class _RemoteConfirmations(reserved.ConnectionConfirmations):
         return self._page.confirmed_at
 
 
-def serve_as_fork(loggers: LoggerGuard, inheritance: InheritedResources) -> NoReturn:
+def serve_as_fork(loggers: LoggerGuard, inherited: InheritedResources) -> NoReturn:
     """Run the main loop of a runner that the fork server has forked."""
-    serve(inheritance, connect_to_worker(inheritance), loggers, is_fork=True)
+    serve(inherited, connect_to_worker(inherited), loggers, is_fork=True)
 
 
 def serve(
-    inheritance: InheritedResources, channel: messages.Channel, loggers: LoggerGuard, *, is_fork: bool
+    inherited: InheritedResources, channel: messages.Channel, loggers: LoggerGuard, *, is_fork: bool
 ) -> NoReturn:
-    """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
+    """Run attempts until the worker closes the socket. Errors of ``runner_started`` receivers propagate."""
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
     # are caught and not ignored, because a handler's subprocesses would inherit SIG_IGN.
     with signals.handling_stop_signals(lambda *_: None):
         system.become_runner()
-        watchdog = ParentWatchdog(inheritance, is_fork=is_fork)
+        watchdog = ParentWatchdog(inherited, is_fork=is_fork)
         watchdog.start()
-        around = hooks.around_hooks()  # loaded here, so a wrong path stops the runner and fails no job
+        # Import the hooks now, so that a wrong path in the settings fails the runner's start and not a job.
+        around_hooks = hooks.around_hooks()
         _prepare_connections()
-        runner_started.send(BackWaveBackend, index=inheritance.number)
+        runner_started.send(BackWaveBackend, index=inherited.number)
         startup_context.capture_current(owns_process=True)
         memory.freeze_startup_objects()
-        _RunnerLoop(inheritance, channel, watchdog, loggers, around).run()
+        _RunnerLoop(inherited, channel, watchdog, loggers, around_hooks).run()
         slot_connections.take_back_lent()
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
@@ -115,25 +124,25 @@ class _RunnerLoop:
 
     def __init__(
         self,
-        inheritance: InheritedResources,
+        inherited: InheritedResources,
         channel: messages.Channel,
         watchdog: ParentWatchdog,
         loggers: LoggerGuard,
-        around: tuple[hooks.Hook, ...],
+        around_hooks: tuple[hooks.Hook, ...],
     ) -> None:
         self._channel = channel
         self._watchdog = watchdog
         self._loggers = loggers
-        self._page = SharedPage(inheritance.page)
-        self._stack = inheritance.stack
+        self._page = SharedPage(inherited.page)
+        self._stack = inherited.stack
         self._execution: ChildExecution | None = None
         self._is_unwinding = False
         if system.UNWIND_SIGNAL is not None:
             signal.signal(system.UNWIND_SIGNAL, self._handle_unwind_signal)
-        self._signals = SignalState(inheritance.stack)
-        self._permits = inheritance.permits
+        self._signals = SignalState(inherited.stack)
+        self._permits = inherited.permits
         self._clean_up = ThreadCleanup(self._restore_process)
-        self._around = around
+        self._around = around_hooks
         self._context = base_context()
         self._directory: str | None = None
         with suppress(OSError):  # a deploy has deleted the directory
@@ -141,29 +150,30 @@ class _RunnerLoop:
 
     def run(self) -> None:
         self._channel.send(messages.Ready())
-        while isinstance(order := self._wait_for_command(), messages.RunAttempts | messages.Disconnect):
-            if isinstance(order, messages.Disconnect):
+        while isinstance(command := self._wait_for_command(), messages.RunAttempts | messages.Disconnect):
+            if isinstance(command, messages.Disconnect):
                 connection_shortage.pause_connects(each.alias for each in open_in_this_thread())
                 close_all()
                 continue
-            connect_retry.retried_aliases.add(order.using)
-            sessions.set_route(order.marks_using, order.route)
-            if order.doubted_at > suspect_cutoff():
-                mark_suspect_before(order.doubted_at)
-            self._run_batch(order)
+            connect_retry.retried_aliases.add(command.using)
+            sessions.set_route(command.marks_using, command.route)
+            if command.doubted_at > suspect_cutoff():
+                mark_suspect_before(command.doubted_at)
+            self._run_batch(command)
 
     def _wait_for_command(self) -> messages.Message | None:
-        if (order := self._channel.receive(IDLE_TIMEOUT_SECONDS)) is not None:
-            return order
+        if (command := self._channel.receive(IDLE_TIMEOUT_SECONDS)) is not None:
+            return command
         slot_connections.close_idle()
         leaked_connections.close_unused()
         return self._channel.receive(None)
 
-    def _run_batch(self, order: messages.RunAttempts) -> None:
-        last = len(order.jobs) - 1
-        host = WorkerHost(order.worker, order.using, order.marks_using, self._around)
-        for number, (job, claimed_at) in enumerate(order.jobs):
-            if 0 < number == last:  # the worker can read the other reports while this job runs
+    def _run_batch(self, command: messages.RunAttempts) -> None:
+        last = len(command.jobs) - 1
+        host = WorkerHost(command.worker, command.using, command.marks_using, self._around)
+        for number, (job, claimed_at) in enumerate(command.jobs):
+            # Wake the worker before the batch's last job, so that it reads the earlier reports meanwhile.
+            if 0 < number == last:
                 batch_permits.signal_batch_end(self._permits)
             execution = self._execution = ChildExecution(
                 job,
@@ -173,11 +183,11 @@ class _RunnerLoop:
                 page=self._page,
                 stop_timers=self._signals.stop_timers,
             )
-            if order.keeps_logs:
+            if command.keeps_logs:
                 execution.log = LogToWorker(job.key, self._channel)
             end = self._run_attempt(execution)
-            # Take the next permit before sending the report. After the report, the worker may already be
-            # handing out the permits of its next batch.
+            # Get the permit to start the next job before sending this job's report. Once it has the report,
+            # the worker may begin a new batch, and this loop could take one of that batch's permits.
             may_go_on = number < last and not (end.must_replace_runner or execution.must_end_batch)
             goes_on = may_go_on and batch_permits.take_permit(self._permits)
             if number < last and not goes_on:
@@ -189,7 +199,7 @@ class _RunnerLoop:
                 return
 
     def _handle_unwind_signal(self, *_: object) -> None:
-        """Raise Stopped in the handler. A kill is pending, so the runner dies when the handler has exited."""
+        """Raise Stopped inside the handler, so that its ``finally`` blocks run before the runner dies."""
         if self._is_unwinding:
             return
         execution, self._is_unwinding = self._execution, True
@@ -210,8 +220,8 @@ class _RunnerLoop:
         name = execution.job.name
         self._watchdog.switch = execution.switch
         context = startup_context.current.copy_for_job(self._context)
-        # Log handlers and error trackers may run queries. So they run after the rollback, but before the
-        # connections are lent to other threads.
+        # Delay lending this thread's connections to other threads until the error has been reported, because
+        # log handlers and error trackers may run queries on them.
         report = self._clean_up.run_attempt(execution, context, lend=False)
         self._loggers.restore(lambda: [name])
         error_tracked = context.run(execution.report_to_error_trackers, report)

@@ -1,7 +1,7 @@
-"""A memory page shared by a worker and its runner, for the stop switch, the start time and the progress.
+"""Memory shared by a worker and its runner, for the lease, stop requests, the start time and the progress.
 
-Messages would need a reader thread in the runner, which can't run while the handler holds the GIL. After a
-long call into C, the handler would then see its lease as expired, although the worker has renewed it.
+Socket messages would need a reader thread in the runner, which can't run while the handler holds the GIL.
+After a long call into C, the handler would then see its lease as expired, although the worker has renewed it.
 A message for the start time would also wake the worker one more time per job.
 """
 
@@ -19,13 +19,13 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.worker import clock
 
-#: The longest progress, with every character escaped, takes about 2,500 bytes.
+#: The size of the shared memory. Its largest field, a job's progress as JSON, takes up to about 2,500 bytes.
 PAGE_BYTES = 4096
 
 # Offsets of the fields that the worker writes.
 _LEASE_ENDS = slice(0, 8)
 _REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
-_LEAVING = 22  # the worker is shutting down
+_LEAVING = 22  # nonzero while the worker is shutting down
 _KILL_PENDING = 23
 _CONFIRMED_AT = slice(24, 32)
 
@@ -41,7 +41,10 @@ _NO_REASONS = bytes(len(StopReason))
 
 
 class SharedPage:
-    """The shared page. Each field has one writer, so no lock is needed, which a killed runner might hold."""
+    """The memory page that a worker shares with one runner.
+
+    It has no lock, because a killed runner could leave one held. Instead, each field has only one writer.
+    """
 
     def __init__(self, descriptor: int) -> None:
         """Map the file of ``descriptor``, whose size is ``PAGE_BYTES``."""
@@ -52,7 +55,7 @@ class SharedPage:
         self._memory.close()
 
     def write_stop_switch(self, switch: StopSwitch) -> None:
-        """Copy the state of the worker's switch."""
+        """Write the lease's end, the stop requests and the shutdown flag for the runner to read."""
         self._memory[_LEASE_ENDS] = _TIMESTAMP.pack(switch.lease_ends)
         self._memory[_REASONS] = (
             bytes(map(switch.was_requested, _ALL_REASONS)) if switch.any_requested else _NO_REASONS
@@ -60,7 +63,7 @@ class SharedPage:
         self._memory[_LEAVING] = switch.shutting_down
 
     def read_stop_switch(self, switch: StopSwitch) -> None:
-        """Bring the runner's switch up to date."""
+        """Update ``switch`` with the lease's end, the stop requests and the shutdown flag of the worker."""
         switch.extend(_TIMESTAMP.unpack(self._memory[_LEASE_ENDS])[0])
         switch.shutting_down = bool(self._memory[_LEAVING])
         if (requested := self._memory[_REASONS]) != _NO_REASONS:
@@ -68,7 +71,7 @@ class SharedPage:
                 switch.request_stop(reason)
 
     def announce_kill(self) -> None:
-        """Say that the runner is about to be killed."""
+        """Set the flag that tells the runner that the worker is about to kill it."""
         self._memory[_KILL_PENDING] = True
 
     @property
@@ -104,7 +107,7 @@ class SharedPage:
         self._memory[_STARTED_AT] = _TIMESTAMP.pack(value)
 
     def write_progress(self, job: Claimed, progress: Progress) -> None:
-        """Replace the progress."""
+        """Write a job's progress to the shared memory, replacing the previous value."""
         text = json.dumps([progress.done, progress.total, progress.message]).encode()
         data = _PROGRESS_HEADER.pack(len(text), _checksum(job, text)) + text
         self._memory[_PROGRESS : _PROGRESS + len(data)] = data
@@ -122,7 +125,7 @@ def _checksum(job: Claimed, text: bytes) -> int:
 
 
 class MirroredSwitch(StopSwitch):
-    """A handler's stop switch in a runner. Each query first reads the worker's switch from the page."""
+    """Tells a handler in a runner whether to stop. Each check reads the worker's state from shared memory."""
 
     def __init__(self, page: SharedPage) -> None:
         self._page: SharedPage | None = page
@@ -130,7 +133,10 @@ class MirroredSwitch(StopSwitch):
         super().__init__(lease_ends=0.0, clock=clock.monotonic)
 
     def detach(self) -> None:
-        """Stop using the page, which the next attempt gets. A leftover thread may still use this switch."""
+        """Stop reading the shared memory, which the next attempt reuses.
+
+        A thread that the handler left running may still use this object, and must not see that attempt.
+        """
         self._page = None
 
     def complete(self) -> None:
@@ -140,8 +146,8 @@ class MirroredSwitch(StopSwitch):
     def die_if_kill_pending(self) -> None:
         """Die now if the worker has decided to kill this runner.
 
-        The handler may have caught the signal that requests its stack, and then mistaken an interrupted call
-        for a finished one.
+        The worker's signal may have interrupted a call in the handler, which then returned as if it had
+        finished. That result must not be recorded.
         """
         if (page := self._page) is not None and page.is_kill_pending:
             system.kill(os.getpid())
@@ -150,8 +156,8 @@ class MirroredSwitch(StopSwitch):
     def holds_write_lock(self) -> bool:
         """Whether the handler holds SQLite's write lock.
 
-        The worker reads this from the page. Otherwise it would kill the handler whose lock holds up the
-        heartbeat.
+        The flag is shared with the worker. The lock blocks the heartbeat, so without the flag the worker
+        would take the lease for lost, and kill the handler.
         """
         return (page := self._page) is not None and page.holds_write_lock
 
@@ -162,7 +168,10 @@ class MirroredSwitch(StopSwitch):
 
     @property
     def lease_lost(self) -> bool:
-        """Whether the lease is lost now. ``reason`` reads this first, which refreshes the switch."""
+        """Whether the job's lease is lost, according to the worker's latest state in shared memory.
+
+        ``reason`` relies on this property to refresh that state.
+        """
         self._refresh_from_page()
         return not self._completed and super().lease_lost
 

@@ -15,13 +15,13 @@ class SignalState:
     """A snapshot of the timers, signal handlers and signal mask before the first job. Main thread only."""
 
     def __init__(self, stack: int | None = None) -> None:
-        """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
+        """Take the snapshot. ``stack`` is the file descriptor to which stack dumps are written."""
         self._stack = stack
-        # A timer that runs already, such as a profiler's, is left alone.
+        # Only the timers that are unused now are stopped after jobs, so a profiler's timer keeps running.
         self._timers = system.unused_timers()
         numbers = _signal.valid_signals() - {system.STACK_SIGNAL}
         handlers = {number: _signal.getsignal(number) for number in numbers}
-        # None is a handler that was not set from Python, and can't be set again.
+        # getsignal() returns None for a handler that C code installed. Python can't restore those.
         self._handlers = {number: handler for number, handler in handlers.items() if handler is not None}
         self._mask = system.block_signals(())
         self.restore()
@@ -34,7 +34,8 @@ class SignalState:
         """Restore the timers, the signal handlers and the mask."""
         self.stop_timers()
         for number in system.pending_signals() - self._mask:
-            signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked
+            # Discard a signal that the job blocked and left pending, so that the next job doesn't get it.
+            signal.signal(number, signal.SIG_IGN)
         if [*map(_signal.getsignal, self._handlers)] != [*self._handlers.values()]:
             for number, handler in self._handlers.items():
                 if _signal.getsignal(number) is not handler:

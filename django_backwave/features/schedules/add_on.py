@@ -1,4 +1,4 @@
-"""Gives a worker its scheduler."""
+"""The worker add-on that runs the scheduler, which enqueues the jobs of due schedules."""
 
 from typing import Any
 
@@ -12,7 +12,8 @@ from django_backwave.worker.runtime import Runtime
 class SchedulesAddOn(AddOn):
     """Runs the scheduler's thread.
 
-    A draining worker has no scheduler. Nor has a worker of a second database: it would duplicate each job.
+    A worker with ``--drain`` runs no scheduler. Nor does a worker of another database than the one that new
+    jobs go to, because each occurrence would then get a job in both databases.
     """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
@@ -23,5 +24,5 @@ class SchedulesAddOn(AddOn):
             self.threads, self._rules = [scheduler], scheduler.rules
 
     def announced(self) -> dict[str, Any]:
-        """Return the schedules that the code declares, and the rule of each."""
+        """Return the ids and rules of the schedules that the code declares, to store in the worker's row."""
         return {} if self._rules is None else {"schedules": sorted(self._rules), "rules": self._rules}

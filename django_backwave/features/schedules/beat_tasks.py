@@ -10,7 +10,10 @@ from django_backwave.models import Tag
 
 
 def tasks_sent_by(sender_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Map each sender job's id, even a pruned one's, to its task's id. No query without ``CELERY_BEAT``."""
+    """Map the id of each schedule's job to the id of the Celery task that the job has sent.
+
+    This works even if the sending job has been pruned. Without ``CELERY_BEAT``, the result is empty.
+    """
     if not (conf.has_celery() and conf.value("CELERY_BEAT")):
         return {}
     tags = Tag.objects.using(using).filter(key=celery.SENDER_TAG).readable()
@@ -19,5 +22,6 @@ def tasks_sent_by(sender_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]
         for batch in batched(map(str, sender_ids), 500)
         for row in tags.filter(value__in=batch).values_list("value", "job_id")
     ]
-    # A retry may be a job of its own. Ids rise with time, so sorting lets the newest job win.
+    # A Celery retry may be stored as another job, so one sender can have several. Job ids increase with time,
+    # so after sorting, the newest job is the one that stays in the dict.
     return {UUID(sender_id): job_id for sender_id, job_id in sorted(found)}

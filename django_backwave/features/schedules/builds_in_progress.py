@@ -1,6 +1,8 @@
-"""Tracks the jobs being built, so that a hanging key function or hook blocks no other schedule.
+"""Tracks which schedules' jobs are being built, so that one hanging key function blocks no other schedule.
 
-A thread can't be interrupted, so the scheduler abandons a hanging thread and continues in a new one.
+A *build* prepares a schedule's job for enqueueing. It calls the project's key function and ``ON_ENQUEUE``
+hooks, which may hang. A thread can't be interrupted, so the scheduler abandons a hanging thread and continues
+in a new one.
 """
 
 import sys
@@ -10,16 +12,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-#: A build that takes longer than this makes its schedule fail.
+#: A schedule is marked as failing if building its job (calling the key function and hooks) takes this long.
 BUILD_TIMEOUT_SECONDS = 30.0
 
-#: The most builds in progress for one job name. Each abandoned build keeps a thread and a connection.
+#: The most threads that may be building jobs of one name. The limit is needed because each thread that hangs
+#: in a key function or a hook keeps its database connection.
 MAX_BUILDS_PER_NAME = 4
 
-#: From this many builds in total, each job name may have only one.
+#: Once this many jobs are being built in total, the limit per job name drops to one.
 STRICT_LIMIT_THRESHOLD = 16
 
-#: At this many builds in total, no further job is built.
+#: While this many jobs are being built in total, the scheduler starts building no other job.
 MAX_BUILDS = 50
 
 
@@ -38,7 +41,7 @@ class _Build(NamedTuple):
 
 
 class BuildTracker:
-    """The builds in progress in one worker, by schedule id. Thread-safe."""
+    """Tracks which thread of a worker is building which schedule's job, and since when. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float] = float) -> None:
         """The default clock always returns 0, so that tests don't depend on the machine's speed."""
@@ -49,17 +52,27 @@ class BuildTracker:
         return [each for each in list(self._running.values()) if each.job_name == job_name]
 
     def seconds_in_build(self, thread: threading.Thread) -> float:
-        """Return for how long a thread has been in a build; 0 if it is in none."""
+        """Return for how many seconds a thread has been building a job; 0 if it is not building one."""
         began = (each.began for each in list(self._running.values()) if each.thread == thread.ident)
         return self.monotonic() - min(began, default=self.monotonic())
 
     @contextmanager
     def track(self, schedule_id: str, job_name: str) -> Iterator[None]:
-        """Track a build during the block. Raises StillBuilding or KeyOrHookHangs if others block it."""
-        own, running, began = self._running.get(schedule_id), list(self._running.values()), self.monotonic()
-        alike = running if len(running) >= MAX_BUILDS else self._builds_with_name(job_name)
-        if own or len(alike) >= (MAX_BUILDS_PER_NAME if len(running) < STRICT_LIMIT_THRESHOLD else 1):
-            raise self._error_for_blocking_build(own or max(alike, key=lambda each: each.began))
+        """Record that the current thread builds a schedule's job during the ``with`` block.
+
+        Raises StillBuilding if that job is already being built, or too many other jobs are. Raises
+        KeyOrHookHangs instead if the blocking thread has exceeded ``BUILD_TIMEOUT_SECONDS``.
+        """
+        existing, running, began = (
+            self._running.get(schedule_id),
+            list(self._running.values()),
+            self.monotonic(),
+        )
+        competing = running if len(running) >= MAX_BUILDS else self._builds_with_name(job_name)
+        if existing or len(competing) >= (
+            MAX_BUILDS_PER_NAME if len(running) < STRICT_LIMIT_THRESHOLD else 1
+        ):
+            raise self._error_for_blocking_build(existing or max(competing, key=lambda each: each.began))
         self._running[schedule_id] = _Build(job_name, began, threading.get_ident())
         try:
             yield

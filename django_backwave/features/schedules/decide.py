@@ -1,30 +1,33 @@
-"""Decides which occurrences of a schedule are *owed* a job (G13). All datetimes are aware and in UTC."""
+"""Decides which occurrences of a schedule need a job now (G13). All datetimes are aware and in UTC."""
 
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple, Self
 from uuid import UUID
 
-#: A schedule's id is one of these prefixes plus its name, so a stored one can never replace a declared one.
+#: A schedule's id is one of these prefixes plus its name. So a schedule stored in the database can never
+#: replace a schedule of the same name that is declared in code.
 CODE_PREFIX = "code:"
 STORED_PREFIX = "stored:"
 
-#: An occurrence that has waited this long is late, and counts as missed.
+#: An occurrence that has had no job for this long counts as missed, so that ``catch_up`` applies to it.
 LATE_AFTER = timedelta(minutes=1)
 
-#: If no worker enqueues a rule's occurrence for this long, the rule belongs to code that no longer runs.
+#: If an occurrence of the stored rule is this overdue, the workers that declared the rule are assumed to be
+#: gone, and a worker that declares a different rule may replace it.
 ABANDONED_AFTER = LATE_AFTER / 2
 
-#: For this long, workers that declare different rules each follow their own. After that, one rule wins.
+#: How long a deploy is assumed to take. During this time, workers that declare different rules for a schedule
+#: each follow the rule in their own code. Afterwards, all follow the rule that is stored in the row.
 DEPLOY_WINDOW = timedelta(minutes=15)
 
 #: A schedule is retired if an occurrence has waited this long, and none of the live workers declares it.
 RETIRED_AFTER = timedelta(hours=1)
 
-#: If the clock goes back by more than this, it was wrong before, or is wrong now.
+#: If the database's clock goes back by more than this, the schedules are reset to count from the new time.
 MAX_CLOCK_JUMP = timedelta(days=1)
 
-#: The bounds of the wait after a failed enqueue.
+#: The shortest and the longest delay before a schedule is retried after its job could not be enqueued.
 MIN_RETRY_DELAY = timedelta(seconds=5)
 MAX_RETRY_DELAY = timedelta(minutes=5)
 
@@ -35,18 +38,21 @@ MICROSECOND = timedelta(microseconds=1)
 
 
 class ScheduleRule(ABC):
-    """Says when a schedule comes due. ``when`` is the rule without its zone; ``text`` is what rows store."""
+    """Defines when a schedule comes due.
+
+    ``when`` is the rule as a string without its time zone. ``text`` is the full string that is stored.
+    """
 
     when: str
     zone: tzinfo
     text: str
 
     @abstractmethod
-    def after(self, instant: datetime) -> datetime:
+    def after(self, timestamp: datetime) -> datetime:
         """Return the first occurrence after a timestamp."""
 
     @abstractmethod
-    def before(self, instant: datetime) -> datetime:
+    def before(self, timestamp: datetime) -> datetime:
         """Return the last occurrence before a timestamp."""
 
     @abstractmethod
@@ -54,17 +60,18 @@ class ScheduleRule(ABC):
         """Return the rule in English."""
 
     def to_local_time(self, occurrence: datetime) -> datetime:
-        """Return an occurrence in the rule's zone, with the day and the time that the rule names."""
+        """Convert an occurrence to the rule's time zone."""
         return occurrence.astimezone(self.zone)
 
-    def upcoming(self, instant: datetime, count: int) -> list[datetime]:
+    def upcoming(self, timestamp: datetime, count: int) -> list[datetime]:
         """Return the next occurrences, in the rule's zone."""
-        return [(instant := self.after(instant)).astimezone(self.zone) for _ in range(count)]
+        return [(timestamp := self.after(timestamp)).astimezone(self.zone) for _ in range(count)]
 
     def owed_occurrences(self, start: datetime, at: datetime, catch_up: int) -> list[datetime]:
         """Return the occurrences after ``start`` and up to ``at``, oldest first.
 
-        If the oldest is late, there was an outage, and only the latest ``catch_up`` count.
+        If the oldest is overdue by ``LATE_AFTER``, there was an outage. Then only the latest ``catch_up``
+        occurrences are returned.
         """
         oldest = self.after(start)
         if oldest > at:
@@ -103,7 +110,7 @@ class ScheduleRow(NamedTuple):
 
     @classmethod
     def new(cls, id: str, rule: ScheduleRule, at: datetime) -> Self:
-        """Return the row of a schedule that counts from now."""
+        """Return the row for a new schedule, whose first occurrence is the next one after ``at``."""
         return cls(id, rule.text, since=at, done_until=at, next_at=rule.after(at))
 
     @property
@@ -113,12 +120,12 @@ class ScheduleRow(NamedTuple):
 
     @property
     def is_stored(self) -> bool:
-        """Whether the row defines the schedule. Otherwise code does."""
+        """Whether the schedule is defined in the database, rather than declared in code."""
         return self.id.startswith(STORED_PREFIX)
 
     @property
     def effective_rule(self) -> str:
-        """The text of the rule that applies."""
+        """The text of the rule that applies: the operator's override if there is one, or else ``rule``."""
         return self.override or self.rule
 
     @property
@@ -130,7 +137,8 @@ class ScheduleRow(NamedTuple):
     def is_retired(self) -> bool:
         """Whether the schedule was retired, and nothing has happened to it since.
 
-        ``retired_at`` alone can't tell, because workers of 0.2.0 don't clear it.
+        A non-null ``retired_at`` is not enough, because workers of release 0.2.0 leave it set when they run
+        the schedule again.
         """
         return self.retired_at is not None and self.last_change <= self.retired_at
 
@@ -144,7 +152,7 @@ class ScheduleRow(NamedTuple):
         return self.disputed_since is not None and at - self.disputed_since >= DEPLOY_WINDOW
 
     def without_failure(self) -> Self:
-        """Return the row with the columns reset that a failed enqueue writes, for comparisons."""
+        """Return a copy with the failure columns cleared, so that two rows can be compared without them."""
         return self._replace(failed_at=None, error=None, next_at=NEVER)
 
     def restarted(self, rule: ScheduleRule, at: datetime) -> Self:
@@ -153,15 +161,19 @@ class ScheduleRow(NamedTuple):
         return self._replace(done_until=done, next_at=rule.after(done), failed_at=None, error=None)
 
     def with_failure(self, error: str, at: datetime) -> Self:
-        """Return the row after a failed enqueue. The retry waits as long as the schedule has been failing."""
+        """Return the row updated for a failed enqueue.
+
+        The delay until the retry equals the time for which the schedule has been failing, so it doubles.
+        """
         since = self.failed_at or at
         wait = min(max(at - since, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
         return self._replace(failed_at=since, error=error, next_at=at + wait)
 
 
 class DeclaredRule(NamedTuple):
-    """The rule in a worker's own code. ``seen_at`` is that worker's last successful check of it, if any.
+    """The rule that this worker's code declares for a schedule, and what is known of other workers' rules.
 
+    ``seen_at`` is when this worker last processed the schedule without an error; None if it never has.
     ``live`` has the rule texts that live workers declare, with None for a release that doesn't report them.
     """
 
@@ -170,33 +182,39 @@ class DeclaredRule(NamedTuple):
     live: frozenset[str | None] = frozenset()
 
     def has_lost_dispute(self, row: ScheduleRow, at: datetime) -> bool:
-        """Whether a dispute has ended in favour of the row's rule, so that this worker follows it too."""
+        """Whether this worker must follow the row's rule instead of the one that it declares.
+
+        That is so if the rules have differed for longer than a deploy, and a live worker may still declare
+        the row's rule.
+        """
         return row.is_disputed(at) and self.rule.text != row.rule and bool(self.live & {row.rule, None})
 
 
 def advance_schedule(
-    row: ScheduleRow, in_force: ScheduleRule, own: DeclaredRule | None, *, catch_up: int, at: datetime
+    row: ScheduleRow, row_rule: ScheduleRule, declared: DeclaredRule | None, *, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
     """Return the occurrences to enqueue, and the row to commit with them.
 
-    During a deploy, each version of the code follows its own rule. The versions share ``done_until``, so no
-    occurrence gets two jobs. After the deploy all follow the row's rule, while a live worker declares it.
+    During a deploy, each worker follows the rule that its own code declares. All workers share the row's
+    ``done_until``, so no occurrence gets two jobs. After ``DEPLOY_WINDOW``, all workers follow the row's
+    rule, as long as a live worker declares it.
     """
-    if own is None:
-        return _advance_by_rule(row, in_force, row.done_until, catch_up, at)
+    if declared is None:
+        return _advance_by_rule(row, row_rule, row.done_until, catch_up, at)
     if row.is_retired:
-        row = row._replace(done_until=max(row.done_until, at))  # nothing is owed for the time in retirement
-    if row.override or own.has_lost_dispute(row, at):
+        # Don't catch up on the occurrences that passed while the schedule was retired.
+        row = row._replace(done_until=max(row.done_until, at))
+    if row.override or declared.has_lost_dispute(row, at):
         start = row.done_until if row.override else max(row.done_until, row.since)
-        owed, after = _advance_by_rule(row, in_force, start, catch_up, at)
+        due, after = _advance_by_rule(row, row_rule, start, catch_up, at)
     else:
-        owed, after = _advance_by_own_rule(row, in_force, own, catch_up, at)
-    if _should_replace_rule(row, own, at):
-        after = after._replace(rule=own.rule.text, since=at)
-    if not row.override and after.rule == own.rule.text:
-        after = _with_next_due_time(after, own.rule, at)
-    differ = len({after.rule, own.rule.text, *own.live} - {None}) > 1
-    return owed, after._replace(
+        due, after = _advance_by_own_rule(row, row_rule, declared, catch_up, at)
+    if _should_replace_rule(row, declared, at):
+        after = after._replace(rule=declared.rule.text, since=at)
+    if not row.override and after.rule == declared.rule.text:
+        after = _with_next_due_time(after, declared.rule, at)
+    differ = len({after.rule, declared.rule.text, *declared.live} - {None}) > 1
+    return due, after._replace(
         disputed_since=(row.disputed_since or at) if differ else None, retired_at=None, moved_to=None
     )
 
@@ -204,42 +222,47 @@ def advance_schedule(
 def _advance_by_rule(
     row: ScheduleRow, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
-    owed, row = _collect_owed(row, rule, start, catch_up, at)
-    return owed, _with_next_due_time(row, rule, at)
+    due, row = _collect_owed(row, rule, start, catch_up, at)
+    return due, _with_next_due_time(row, rule, at)
 
 
 def _advance_by_own_rule(
-    row: ScheduleRow, stored: ScheduleRule, own: DeclaredRule, catch_up: int, at: datetime
+    row: ScheduleRow, stored: ScheduleRule, declared: DeclaredRule, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
-    """Collect the occurrences of a worker's own rule. Only workers with the row's rule set ``next_at``."""
-    if own.seen_at is None or row.is_disputed(at):
-        # Apply the stored rule first, even if it differs: a deploy that moves a time must not skip that day.
-        owed, after = _collect_owed(row, stored, max(row.done_until, row.since), catch_up, at)
-        if owed or own.seen_at is None:
-            return owed, after
-    known = min(row.since, own.seen_at) if own.rule.text == row.rule else own.seen_at
-    return _collect_owed(row, own.rule, max(row.done_until, known), catch_up, at)
+    """Return the due occurrences of the rule that this worker declares, and the updated row.
 
-
-def _should_replace_rule(row: ScheduleRow, own: DeclaredRule, at: datetime) -> bool:
-    """Whether a worker's rule replaces the row's.
-
-    It does if the worker has just started, or if the workers with the row's rule are gone.
+    ``next_at`` is left unchanged, because only workers that declare the row's rule may set it.
     """
-    if own.rule.text == row.rule or own.has_lost_dispute(row, at):
+    if declared.seen_at is None or row.is_disputed(at):
+        # Check the stored rule first, even if this worker declares a different one. Otherwise a deploy that
+        # moves a daily job from 09:00 to 08:00 could skip that day's job.
+        due, after = _collect_owed(row, stored, max(row.done_until, row.since), catch_up, at)
+        if due or declared.seen_at is None:
+            return due, after
+    known = min(row.since, declared.seen_at) if declared.rule.text == row.rule else declared.seen_at
+    return _collect_owed(row, declared.rule, max(row.done_until, known), catch_up, at)
+
+
+def _should_replace_rule(row: ScheduleRow, declared: DeclaredRule, at: datetime) -> bool:
+    """Whether the rule that this worker declares should overwrite the rule stored in the row.
+
+    It should if this worker has just started, or if the workers that declared the stored rule are gone.
+    """
+    if declared.rule.text == row.rule or declared.has_lost_dispute(row, at):
         return False
-    return own.seen_at is None or at - row.next_at >= ABANDONED_AFTER or row.is_disputed(at)
+    return declared.seen_at is None or at - row.next_at >= ABANDONED_AFTER or row.is_disputed(at)
 
 
 def _collect_owed(
     row: ScheduleRow, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
 ) -> tuple[list[datetime], ScheduleRow]:
     if row.rewound_from and row.rewound_from <= at:
-        start = max(start, row.rewound_from)  # the clock is right again
-    owed = [] if row.paused_at else rule.owed_occurrences(start, at, catch_up)
-    if owed:
-        row = row._replace(done_until=owed[-1], last_at=owed[-1], failed_at=None, error=None)
-    return owed, row
+        # The clock had jumped back, and has caught up again. Skip the occurrences processed before the jump.
+        start = max(start, row.rewound_from)
+    due = [] if row.paused_at else rule.owed_occurrences(start, at, catch_up)
+    if due:
+        row = row._replace(done_until=due[-1], last_at=due[-1], failed_at=None, error=None)
+    return due, row
 
 
 def _with_next_due_time(row: ScheduleRow, rule: ScheduleRule, at: datetime) -> ScheduleRow:
@@ -247,20 +270,21 @@ def _with_next_due_time(row: ScheduleRow, rule: ScheduleRule, at: datetime) -> S
     return row._replace(next_at=next_at, failed_at=None, error=None)
 
 
-def inherit_from_former_row(former: ScheduleRow, own: ScheduleRow | None) -> ScheduleRow:
-    """Return the row of a schedule whose job was moved.
+def inherit_from_former_row(former: ScheduleRow, current: ScheduleRow | None) -> ScheduleRow:
+    """Return the row with which a schedule continues after its job was renamed.
 
-    If its own row is in use already, it takes only a newer pause or override from the former one.
+    Normally this is the row of the former name. If the new name already has a row in use, that row is kept,
+    and only its progress and any newer pause or override are updated from the former row.
     """
-    if own is None or own.has_moved:
+    if current is None or current.has_moved:
         return former
-    if former.paused_at and former.paused_at > own.done_until:
-        own = own._replace(paused_at=former.paused_at, paused_by=former.paused_by, next_at=NEVER)
-    if former.changed_at and former.changed_at > own.done_until:
-        own = own._replace(
+    if former.paused_at and former.paused_at > current.done_until:
+        current = current._replace(paused_at=former.paused_at, paused_by=former.paused_by, next_at=NEVER)
+    if former.changed_at and former.changed_at > current.done_until:
+        current = current._replace(
             override=former.override, changed_at=former.changed_at, changed_by=former.changed_by
         )
-    return own._replace(done_until=max(own.done_until, former.done_until))
+    return current._replace(done_until=max(current.done_until, former.done_until))
 
 
 def overlap_key(schedule_id: str) -> str:

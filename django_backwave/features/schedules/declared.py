@@ -34,7 +34,11 @@ if TYPE_CHECKING:
 
 
 class Origin(NamedTuple):
-    """The module that declares a schedule. ``run`` identifies the import or startup, to detect a reload."""
+    """Records which module declared a schedule.
+
+    ``run`` identifies that one import of the module (or Django's startup), so that a reloaded module is not
+    mistaken for a duplicate declaration.
+    """
 
     module: str
     run: object
@@ -80,13 +84,13 @@ def schedule(
         >>> [f"{at:%a %H:%M}" for at in weekly.upcoming(2)]
         ['Mon 06:00', 'Mon 06:00']
     """
-    origin, own = _find_origin(), as_schedulable_task(task)
-    name = own.job_name if name is None else name
+    origin, job_task = _find_origin(), as_schedulable_task(task)
+    name = job_task.job_name if name is None else name
     with name_schedule_in_errors(name):
-        made = validate_schedule(
+        declared = validate_schedule(
             Schedule(
                 id=CODE_PREFIX + check_schedule_name(name),
-                task=own,
+                task=job_task,
                 rule=parse_rule(when, tz, name=check_schedule_name(name)),
                 args=args,
                 kwargs={} if kwargs is None else kwargs,
@@ -95,16 +99,18 @@ def schedule(
                 catch_up=catch_up,
             )
         )
-        check_shard(made, made.shard)
-    if made.id in _declared:
-        _, first = _declared[made.id]
+        check_shard(declared, declared.shard)
+    if declared.id in _declared:
+        _, first = _declared[declared.id]
         if first.module != origin.module or first.run is origin.run:
             modules = " and ".join(dict.fromkeys([first.module, origin.module]))
             raise InvalidSchedule(f"Schedule {name!r} is declared twice, in {modules}. Give one a name=.")
-    if registry.resolve(own.job_name) is None:  # a task of another backend
-        registry.register(own)
-    _declared[made.id] = made, origin
-    return made
+    if (
+        registry.resolve(job_task.job_name) is None
+    ):  # tasks of other ``django.tasks`` backends are not registered
+        registry.register(job_task)
+    _declared[declared.id] = declared, origin
+    return declared
 
 
 def _find_origin() -> Origin:
@@ -122,49 +128,51 @@ def _find_origin() -> Origin:
 
 
 def all_declared() -> dict[str, Schedule]:
-    """Return this code's schedules by id, after discovery."""
+    """Import the apps' job modules, and return all declared schedules by id."""
     discovery.discover_if_possible()
-    return {id: made for id, (made, _) in list(_declared.items())}
+    return {id: declared for id, (declared, _) in list(_declared.items())}
 
 
 def declared_schedules(using: str | None = None) -> dict[str, Schedule]:
-    """Return the schedules declared for a database, by default the jobs'. Without shards, return all."""
-    here = shards.alias_if_sharded(using) or jobs_database()
-    return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
+    """Return the declared schedules that belong to the shard ``using``. Without shards, return them all."""
+    alias = shards.alias_if_sharded(using) or jobs_database()
+    return {id: declared for id, declared in all_declared().items() if declared.shard in (None, alias)}
 
 
 def declared_rules(using: str | None = None) -> dict[str, ScheduleRule]:
     """Return the rules of a database's declared schedules by id."""
-    return {id: made.rule for id, made in declared_schedules(using).items()}
+    return {id: declared.rule for id, declared in declared_schedules(using).items()}
 
 
 def shard_of_schedule(name: object) -> str | None:
     """Return the shard of the declared schedule with this name or id; None inside ``on_shard()``."""
     if conf.block_database.get() or not conf.shards() or not isinstance(name, str):
         return None
-    made = all_declared().get(
+    declared = all_declared().get(
         CODE_PREFIX + clean_input(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE_PREFIX)
     )
-    return made.shard if made else None
+    return declared.shard if declared else None
 
 
 def declaring_modules() -> dict[str, str]:
-    """Return the module of each schedule by name, except for those that Django's startup declares."""
-    return {made.name: origin.module for made, origin in _declared.values() if not origin.at_startup}
+    """Map each schedule's name to the module that declares it.
+
+    Schedules that are declared during Django's startup are left out, because every process has those.
+    """
+    return {declared.name: origin.module for declared, origin in _declared.values() if not origin.at_startup}
 
 
-def find_schedule(name: str, survey: StatusReader | None = None) -> Status:
+def find_schedule(name: str, reader: StatusReader | None = None) -> Status:
     """Return the declared or stored schedule with a name or id. Raises ScheduleNotFound."""
-    from django_backwave.features.schedules.reads import (
-        StatusReader,  # this module may load before the models
-    )
+    # Imported here because this module may load before the models.
+    from django_backwave.features.schedules.reads import StatusReader
 
     if not isinstance(name, str):
         raise TypeError(f"Give a schedule's name, such as 'shop.jobs.sync_stock', got {short_repr(name)}.")
-    survey = survey or StatusReader(declared_rules(), using=jobs_database())
+    reader = reader or StatusReader(declared_rules(), using=jobs_database())
     typed = name[: 2 * SCHEDULE_ID_LENGTH]
     for text in filter(str.isprintable, dict.fromkeys([typed, clean_input(typed)])):
-        found = survey.find(
+        found = reader.find(
             [text]
             if text.startswith((CODE_PREFIX, STORED_PREFIX))
             else [CODE_PREFIX + text, STORED_PREFIX + text]
@@ -174,7 +182,7 @@ def find_schedule(name: str, survey: StatusReader | None = None) -> Status:
                 f"Two schedules have this name. Write {CODE_PREFIX + text!r} or {STORED_PREFIX + text!r}."
             )
         if found:
-            return _status_under_active_name(found[0], survey)
+            return _status_under_active_name(found[0], reader)
     meant = nearest_name(typed, [each.name for each in declared_schedules().values()])
     advice = f"Did you mean {meant!r}?" if meant else "manage.py backwave_status lists schedules."
     if conf.shards():
@@ -182,23 +190,23 @@ def find_schedule(name: str, survey: StatusReader | None = None) -> Status:
     raise ScheduleNotFound(f"No schedule is declared or stored as {short_repr(name)}. {advice}")
 
 
-def _status_under_active_name(status: Status, survey: StatusReader) -> Status:
+def _status_under_active_name(status: Status, reader: StatusReader) -> Status:
     """If a job was renamed, return the status of its schedule under the name that workers actually use."""
     from django_backwave.features.schedules.reads import Condition
 
     if status.row.id not in _declared:
         return status
     if status.row.has_moved:
-        return next(iter(survey.find([status.row.moved_to or ""])), status)
+        return next(iter(reader.find([status.row.moved_to or ""])), status)
     if status.condition is not Condition.UNSEEN:
         return status
     former = [id for id in _declared[status.row.id][0].former_ids if id not in _declared]
-    return max(survey.find(former), key=lambda each: each.row.done_until, default=status)
+    return max(reader.find(former), key=lambda each: each.row.done_until, default=status)
 
 
 def find_declared_schedule(schedule_id: str) -> Schedule | None:
     """Return the declared schedule that has this id, or had it before its job was renamed."""
-    own = declared_schedules()
-    return own.get(schedule_id) or next(
-        (each for each in own.values() if schedule_id in each.former_ids), None
+    schedules = declared_schedules()
+    return schedules.get(schedule_id) or next(
+        (each for each in schedules.values() if schedule_id in each.former_ids), None
     )

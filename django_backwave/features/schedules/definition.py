@@ -67,16 +67,19 @@ class Schedule:
 
     @property
     def shard(self) -> str | None:
-        """The shard of a declared schedule's jobs: the one that its task names, or else the usual database.
+        """The database alias that gets this schedule's jobs; None in a project without shards.
 
-        The default is not the first shard: adding or reordering shards would then move the schedule, and
-        lose its paused state.
+        It is the alias that the task names, or else the default database for jobs. Defaulting to the first
+        shard would move the schedule, and lose its paused state, whenever shards are added or reordered.
         """
         return (self.task.database or conf.usual_database()) if conf.shards() else None
 
     @property
     def one_at_a_time(self) -> bool:
-        """Whether the jobs get the schedule's key, so that they can't overlap. A job's own key is kept."""
+        """Whether the schedule gives its jobs a shared key, so that they can't overlap.
+
+        It doesn't if ``overlap`` is set, or if the task already defines a key.
+        """
         return not self.overlap and self.task.key is None
 
     @property
@@ -93,7 +96,7 @@ class Schedule:
         return next_occurrences(self.rule, count)
 
     def with_override(self, row: ScheduleRow) -> Schedule:
-        """Return the schedule with its row's override, whose zone then applies to ``occurrence``."""
+        """Return a copy that uses the rule which an operator has set in ``row``, if there is one."""
         return replace(self, rule=parse_stored_rule(row.override)) if row.override else self
 
     def build_jobs(self, occurrences: Sequence[datetime], at: datetime) -> dict[datetime, NewJob]:
@@ -107,8 +110,8 @@ class Schedule:
             seconds = task.expires
             expires = occurrence + timedelta(seconds=seconds) if isinstance(seconds, float | int) else None
             if expires is None or expires > at:
-                # Decode the arguments only if a key or a lane needs them. Otherwise type tags that no longer
-                # fit make an unroutable job, instead of failing the schedule.
+                # Decode the arguments only if they are needed to compute a key, a lane or a sequence. That
+                # way, arguments that can't be decoded any more fail only the job, and not the schedule.
                 needs_values = self.task.key or task.limit or task.turns or task.sequence
                 args, kwargs = self._decoded_arguments(occurrence) if needs_values else ([], {})
                 intent = keys.build_intent(task, args, kwargs)
@@ -124,7 +127,10 @@ class Schedule:
         return jobs
 
     def _overlap_key(self) -> str:
-        """Return the key for the jobs. A former name's key is used while an unfinished job still has it."""
+        """Return the unique key that keeps this schedule's jobs from overlapping.
+
+        After a rename, return the former name's key for as long as an unfinished job has that key.
+        """
         from django_backwave.store.reads import generations  # this module may load before the models
 
         former = map(overlap_key, self.former_ids)
@@ -139,7 +145,7 @@ class Schedule:
         return {**self.kwargs, parameter: system.strftime(local, pattern) if pattern else local.isoformat()}
 
     def _handler_kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
-        """Return the handler's kwargs. Keys and lanes use ``_occurrence_kwargs``, which keeps the string."""
+        """Return the handler's kwargs, with the occurrence converted to its parameter's annotated type."""
         kwargs = self._occurrence_kwargs(occurrence)
         if self.occurrence is None:
             return kwargs
@@ -172,7 +178,10 @@ class Schedule:
 
     @classmethod
     def from_row(cls, row: ScheduleRow) -> Schedule:
-        """Return a stored schedule. Outdated arguments raise nothing here; they make the job unroutable."""
+        """Build a stored schedule from its row.
+
+        The arguments are not checked against the handler. If they no longer fit, the job will be unroutable.
+        """
         task, call = find_schedulable_task(row.job_name or ""), decode_stored_call(row)
         return cls(
             id=row.id,
@@ -206,7 +215,7 @@ def schedulable_job_names() -> list[str]:
 
 
 def find_schedulable_task(job_name: str) -> BackWaveTask:
-    """Return the task with this name or alias. The name is never imported."""
+    """Return the registered task with this job name or alias, without importing anything by that name."""
     task = registry.resolve(job_name)
     if task is None or task.module_path.startswith("django_backwave."):
         meant = nearest_name(job_name[:NAME_LENGTH], schedulable_job_names())
@@ -242,7 +251,10 @@ def name_schedule_in_errors(name: object) -> Iterator[None]:
 
 
 def validate_schedule(schedule: Schedule) -> Schedule:
-    """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook."""
+    """Validate a schedule, and return it with its arguments in their stored form. Raises InvalidJob.
+
+    The project's key functions and hooks are not called.
+    """
     task, args, kwargs = schedule.task, schedule.args, schedule.kwargs
     if not isinstance(args, list | tuple):
         raise InvalidSchedule(
@@ -252,7 +264,8 @@ def validate_schedule(schedule: Schedule) -> Schedule:
         raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {short_repr(kwargs)}.')
     if task.run_after is not None or task.after:
         raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after and after.")
-    # This doesn't ask the router, because a schedule may be declared before the models are loaded.
+    # Compare with the settings rather than asking the database router: the router needs the models, which may
+    # not be loaded yet when a schedule is declared.
     if task.database not in (None, *conf.shards(), conf.value("DATABASE") or DEFAULT_DB_ALIAS):
         raise InvalidSchedule(f'{task.database!r} is no shard. List it in BACKWAVE["SHARDS"].')
     if isinstance(task.expires, datetime):
@@ -273,7 +286,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
 
 
 def sharded_model_arguments(schedule: Schedule) -> list[Model]:
-    """Return the instances among a checked schedule's arguments, in a project with shards."""
+    """Return the model instances among a validated schedule's arguments; an empty list without shards."""
     return instances_in_call(schedule.task, schedule.call) if conf.shards() else []
 
 
@@ -324,7 +337,7 @@ def _check_overlap(schedule: Schedule) -> None:
 
 
 def _check_key(schedule: Schedule) -> None:
-    """Refuse a key that would silently give the schedule one job, ever."""
+    """Raise InvalidSchedule if all occurrences get the same permanent key, so only the first would run."""
     task = schedule.task
     if schedule.one_at_a_time or isinstance(task.key, keys.KeyFunction):
         return
@@ -375,7 +388,7 @@ def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
 
 
 def check_schedule_name(name: Any) -> str:
-    """Return a name that a schedule can have; raise InvalidJob for any other."""
+    """Validate a schedule's name, and return it. Raises InvalidJob."""
     text = check_short_string(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
     if text != text.strip() or not text.isprintable() or text.startswith((CODE_PREFIX, STORED_PREFIX)):
         raise InvalidJob(

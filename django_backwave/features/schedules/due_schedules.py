@@ -36,7 +36,8 @@ from django_backwave.store.reads import lookups
 #: The most schedules in one transaction.
 BATCH_SIZE = 100
 
-#: A transaction takes no further schedule after this many jobs, characters of arguments, or seconds.
+#: A transaction takes on no further schedule once it has reached any of these limits: the number of jobs, the
+#: length of their arguments, and the time spent building them.
 MAX_BATCH_JOBS = 1000
 MAX_BATCH_CHARACTERS = 2**20
 MAX_BATCH_SECONDS = 0.5
@@ -59,12 +60,16 @@ class PollResult:
     occurrences: list[OccurrenceResult] = field(default_factory=list)
     failures: dict[str, BaseException] = field(default_factory=dict)
     rewound: int = 0
-    # Schedule id -> the rule that has won over this worker's. Each is reported only once.
+    # Schedule id -> the stored rule that this worker now follows instead of the rule in its code. Each such
+    # change appears in only one poll's result.
     lost_disputes: dict[str, str] = field(default_factory=dict)
 
 
 class Timetable:
-    """Polls for due schedules. It caches each declared one's due time, so an idle poll evaluates no rule."""
+    """Finds the due schedules and enqueues their jobs, one batch per call of ``poll``.
+
+    The next due time of each declared schedule is cached, so an idle poll evaluates no rule.
+    """
 
     def __init__(
         self,
@@ -76,15 +81,19 @@ class Timetable:
         writing: Callable[[], AbstractContextManager[object]] = nullcontext,
         builds: BuildTracker | None = None,
     ) -> None:
-        """Serve the declared schedules and the stored ones of registered jobs, or ``only`` some ids."""
+        """Poll the ``declared`` schedules, and the stored schedules whose jobs this process knows.
+
+        If ``only`` is given, poll just the schedules with those ids.
+        """
         self._declared = {id: each for id, each in declared.items() if only is None or id in only}
         self._using, self._only, self._random, self._writing = using, only, random, writing
         self._at = NEVER  # the database's time at the latest poll
         self._due: dict[str, datetime] = {}  # when each declared schedule must next be checked
         self._seen: dict[str, datetime] = {}  # when each declared schedule was last fully caught up
         self._postponed_until: dict[str, datetime] = {}
-        self._suspects: dict[str, datetime] = {}  # when a schedule's transaction failed; it is retried alone
-        self._lost_disputes: dict[str, str] = {}  # the rule that has won over each declared schedule's
+        # When each schedule was last part of a failed transaction. Such schedules are retried one at a time.
+        self._suspects: dict[str, datetime] = {}
+        self._lost_disputes: dict[str, str] = {}  # schedule id -> the rule followed in place of the code's
         self._workers: list[Worker] | None = None  # the live workers, if this poll has read them
         self._builds = builds or BuildTracker()
 
@@ -102,14 +111,14 @@ class Timetable:
     def retire(self, *, is_new: bool = False) -> list[str]:
         """Retire the schedules that no live worker declares any more, and return their ids.
 
-        A worker that ``is_new`` may be the first one up after an outage. So it retires nothing, unless other
-        workers have run recently.
+        ``is_new`` says that this worker has just started. It may then be the first one up after an outage, so
+        it retires nothing unless other workers have run recently.
         """
         self._workers = None
-        untaken = [
+        overdue = [
             id for id in schedule_moves.overdue_declared_ids(using=self._using) if id not in self._declared
         ]
-        if not (gone := [id for id in untaken if not self._live_rules(id)]):
+        if not (gone := [id for id in overdue if not self._live_rules(id)]):
             return []
         if is_new and not schedule_moves.workers_ran_recently(using=self._using):
             return []
@@ -117,7 +126,10 @@ class Timetable:
             return schedule_moves.retire(gone, using=self._using)
 
     def poll(self) -> PollResult:
-        """Process one batch of due schedules. Raises only errors that concern the whole database."""
+        """Enqueue the jobs of one batch of due schedules.
+
+        An error of a single schedule is returned in the result. Errors of the whole database are raised.
+        """
         ids, names = (list(self._declared), registry.names()) if self._only is None else (self._only, [])
         served = store.served_schedules(ids, names, without=list(self._postponed_until), using=self._using)
         found = store.earliest_due_time(served)
@@ -146,35 +158,39 @@ class Timetable:
     def _choose_batch(self, ready: set[str]) -> list[str]:
         """Choose a batch at random, so that workers share the work. Declared schedules come first."""
         ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
-        sound = [id for id in ids if id not in self._suspects]
-        return sound[:BATCH_SIZE] or [min(ids, key=self._suspects.__getitem__)]
+        unsuspected = [id for id in ids if id not in self._suspects]
+        return unsuspected[:BATCH_SIZE] or [min(ids, key=self._suspects.__getitem__)]
 
     def _process_batch(self, ids: list[str]) -> PollResult:
-        look, moves = PollResult(), list[ScheduleUpdate]()
-        jobs = text = 0
+        result, updates = PollResult(), list[ScheduleUpdate]()
+        jobs = characters = 0
         self._workers = None
         until = self._builds.monotonic() + MAX_BATCH_SECONDS
         for row in self._read_or_insert_rows(ids):
-            own = self._declared_rule(row, look)
+            declared = self._declared_rule(row, result)
             try:
-                move = self._plan_update(row, own)
+                update = self._plan_update(row, declared)
             except StillBuilding:
                 self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
                 continue
-            except BaseException as error:  # no schedule may stop another, not even by sys.exit()
-                move = self._plan_failure_update(row, error, look)
-            moves.append(move)
-            jobs, text = jobs + len(move.jobs), text + len(row.call or "")
-            if jobs >= MAX_BATCH_JOBS or text >= MAX_BATCH_CHARACTERS or self._builds.monotonic() >= until:
+            except BaseException as error:  # even SystemExit from a hook must not stop the other schedules
+                update = self._plan_failure_update(row, error, result)
+            updates.append(update)
+            jobs, characters = jobs + len(update.jobs), characters + len(row.call or "")
+            if (
+                jobs >= MAX_BATCH_JOBS
+                or characters >= MAX_BATCH_CHARACTERS
+                or self._builds.monotonic() >= until
+            ):
                 break
         try:
-            self._commit(moves, look)
+            self._commit(updates, result)
         except Exception as error:
-            self._isolate_failure(moves, error, look)
-        return look
+            self._isolate_failure(updates, error, result)
+        return result
 
     def _read_or_insert_rows(self, ids: list[str]) -> list[ScheduleRow]:
-        """Read rows in this order, and insert those of declared schedules that are new or were deleted."""
+        """Return the rows of these schedules. Insert a row for each declared schedule that has none."""
         found = {row.id: row for row in store.read_rows(store.by_ids(ids, using=self._using))}
         ids = [id for id in ids if not self._handle_rename(id, found.get(id))]
         rows = [found[id] for id in ids if id in found]
@@ -195,16 +211,16 @@ class Timetable:
         declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
         return frozenset(each.rule_of(schedule_id) for each in declaring)
 
-    def _handle_rename(self, schedule_id: str, own: ScheduleRow | None) -> bool:
-        """Whether a declared schedule last ran under another name. If so, try to take over that name's row.
+    def _handle_rename(self, schedule_id: str, row: ScheduleRow | None) -> bool:
+        """Take over the row of a schedule's former name, if any. Return whether to skip it in this poll.
 
-        While live workers still declare the other name, only those workers enqueue. Otherwise each occurrence
-        would get two jobs.
+        While live workers still declare the former name, the row is left to them, and this worker enqueues
+        nothing. Otherwise each occurrence would get two jobs, one under each name.
         """
         if schedule_id not in self._declared:
             return False
         former = [id for id in self._declared[schedule_id].former_ids if id not in self._declared]
-        other = schedule_moves.find_predecessor(own, former, using=self._using)
+        other = schedule_moves.find_predecessor(row, former, using=self._using)
         if other is None or other.id in self._declared:
             return False
         if not self._live_rules(other.id):
@@ -214,53 +230,54 @@ class Timetable:
         self._postponed_until[schedule_id] = self._at + RENAMED_RECHECK_DELAY
         return True
 
-    def _declared_rule(self, row: ScheduleRow, look: PollResult) -> DeclaredRule | None:
+    def _declared_rule(self, row: ScheduleRow, result: PollResult) -> DeclaredRule | None:
         """Return the rule that this worker's code declares for a row, if any."""
         if row.id not in self._declared:
             return None
-        own = DeclaredRule(self._declared[row.id].rule, self._seen.get(row.id))
-        if row.disputed_since or own.rule.text != row.rule:
-            own = own._replace(live=self._live_rules(row.id))
+        declared = DeclaredRule(self._declared[row.id].rule, self._seen.get(row.id))
+        if row.disputed_since or declared.rule.text != row.rule:
+            declared = declared._replace(live=self._live_rules(row.id))
         if (
-            own.has_lost_dispute(row, self._at)
+            declared.has_lost_dispute(row, self._at)
             and not row.override
             and self._lost_disputes.get(row.id) != row.rule
         ):
-            look.lost_disputes[row.id] = self._lost_disputes[row.id] = row.rule
-        return own
+            result.lost_disputes[row.id] = self._lost_disputes[row.id] = row.rule
+        return declared
 
-    def _plan_update(self, row: ScheduleRow, own: DeclaredRule | None) -> ScheduleUpdate:
-        schedule = self._declared[row.id] if own else Schedule.from_row(row)
-        in_force = _effective_rule(row, schedule)
-        if own and in_force.text != row.effective_rule:
-            # The row's rule is unreadable, so no worker follows it.
-            own = own._replace(live=frozenset())
-        owed, after = advance_schedule(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
-        if not owed:
+    def _plan_update(self, row: ScheduleRow, declared: DeclaredRule | None) -> ScheduleUpdate:
+        schedule = self._declared[row.id] if declared else Schedule.from_row(row)
+        row_rule = _effective_rule(row, schedule)
+        if declared and row_rule.text != row.effective_rule:
+            # The stored rule can't be parsed, so no worker can be following it. Ignore the other workers'
+            # rules, so that this worker's rule may replace it.
+            declared = declared._replace(live=frozenset())
+        due, after = advance_schedule(row, row_rule, declared, catch_up=schedule.catch_up, at=self._at)
+        if not due:
             return ScheduleUpdate(row, after, {})
-        follows_row = own is None or row.override or own.has_lost_dispute(row, self._at)
+        follows_row = declared is None or row.override or declared.has_lost_dispute(row, self._at)
         with self._builds.track(row.id, schedule.task.job_name):
-            effective = replace(schedule, rule=in_force) if follows_row else schedule
-            return ScheduleUpdate(row, after, effective.build_jobs(owed, self._at))
+            effective = replace(schedule, rule=row_rule) if follows_row else schedule
+            return ScheduleUpdate(row, after, effective.build_jobs(due, self._at))
 
     def _plan_failure_update(
-        self, row: ScheduleRow, error: BaseException, look: PollResult
+        self, row: ScheduleRow, error: BaseException, result: PollResult
     ) -> ScheduleUpdate:
-        look.failures[row.id] = error
+        result.failures[row.id] = error
         return ScheduleUpdate(row, row.with_failure(type(error.__cause__ or error).__name__, self._at), {})
 
-    def _commit(self, moves: list[ScheduleUpdate], look: PollResult) -> None:
-        made: dict[str, list[OccurrenceResult]] = {
-            move.before.id: [] for move in moves if move.after == move.before
+    def _commit(self, updates: list[ScheduleUpdate], result: PollResult) -> None:
+        applied: dict[str, list[OccurrenceResult]] = {
+            update.before.id: [] for update in updates if update.after == update.before
         }
-        if changes := [move for move in moves if move.before.id not in made]:
+        if changes := [update for update in updates if update.before.id not in applied]:
             with self._writing():
-                made |= store.apply_updates(changes, using=self._using)
-        for _, row, _ in moves:
-            if row.id in made:
-                look.occurrences += made[row.id]
-                self._cache_next_due(row, failed=row.id in look.failures)
-            if row.id not in made or row.next_at <= self._at:
+                applied |= store.apply_updates(changes, using=self._using)
+        for _, row, _ in updates:
+            if row.id in applied:
+                result.occurrences += applied[row.id]
+                self._cache_next_due(row, failed=row.id in result.failures)
+            if row.id not in applied or row.next_at <= self._at:
                 self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
 
     def _cache_next_due(self, row: ScheduleRow, *, failed: bool) -> None:
@@ -273,21 +290,25 @@ class Timetable:
             if row.disputed_since:
                 self._due[row.id] = min(self._due[row.id], self._at + DISPUTED_RECHECK_DELAY)
 
-    def _isolate_failure(self, moves: list[ScheduleUpdate], error: Exception, look: PollResult) -> None:
-        """Narrow a failed transaction down to the schedule that causes it."""
+    def _isolate_failure(self, updates: list[ScheduleUpdate], error: Exception, result: PollResult) -> None:
+        """Handle a failed transaction: retry its schedules one at a time, to find the one that fails.
+
+        If the transaction had only one schedule, record the failure on it, or postpone it after a lock error.
+        """
         locked = errors.is_lock_timeout(error) or errors.is_deadlock(error)
-        # An unreadable row, such as a key's, concerns only one schedule.
+        # Re-raise errors that concern the whole database. An unreadable row is not such an error, because it
+        # affects only the schedule that reads it.
         in_doubt = errors.may_have_been_applied(error) and not is_unreadable_error(error)
         if in_doubt or errors.is_read_only(error) or errors.is_notify_queue_full(error):
             raise error
-        self._suspects |= {move.before.id: self._at for move in moves}
-        if len(moves) > 1:
+        self._suspects |= {update.before.id: self._at for update in updates}
+        if len(updates) > 1:
             return
-        row = moves[0].before
+        row = updates[0].before
         if locked:
             self._postponed_until[row.id] = self._at + LOCKED_RECHECK_DELAY
         else:
-            self._commit([self._plan_failure_update(row, error, look)], look)
+            self._commit([self._plan_failure_update(row, error, result)], result)
 
 
 def _effective_rule(row: ScheduleRow, schedule: Schedule) -> ScheduleRule:

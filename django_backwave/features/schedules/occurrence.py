@@ -10,29 +10,33 @@ from django_backwave.client.jobs import BackWaveTask
 
 
 def convert_to_annotated_type(task: BackWaveTask, parameter: str, text: str, local: datetime) -> str | date:
-    """Convert an occurrence's formatted ``text`` to the parameter's type. ``local`` is it in its time zone.
+    """Convert an occurrence to the ``date`` or ``datetime`` with which the handler's parameter is annotated.
 
-    The string is kept for Django's ``@task``, which takes only JSON, and for a decorated handler, whose
-    decorator may parse it.
+    ``text`` is the formatted occurrence, and ``local`` is the occurrence in the schedule's time zone.
+    ``text`` is returned unchanged for Django's ``@task``, which takes only JSON, and for a decorated handler,
+    whose decorator may parse the string.
     """
     shape = None if task.json_only or not may_load_instances(task) else parameter_shapes(task).get(parameter)
     if shape is None or shape.kinds not in ({date}, {datetime}):
         return text
-    named = _parse_formatted_time(text, local)
-    if named.tzinfo is not None:
-        named = named.astimezone(local.tzinfo)
+    moment = _parse_formatted_time(text, local)
+    if moment.tzinfo is not None:
+        moment = moment.astimezone(local.tzinfo)
     if shape.kinds == {date}:
-        return named.date()
-    if named.tzinfo is not None:
-        return named if settings.USE_TZ else to_project_datetime(named)
-    return named.replace(tzinfo=local.tzinfo if settings.USE_TZ else None, fold=local.fold)
+        return moment.date()
+    if moment.tzinfo is not None:
+        return moment if settings.USE_TZ else to_project_datetime(moment)
+    return moment.replace(tzinfo=local.tzinfo if settings.USE_TZ else None, fold=local.fold)
 
 
 def _parse_formatted_time(text: str, local: datetime) -> datetime:
-    """Return the time that the text names. With a format such as ``%Y-%m-01``, that is not ``local``."""
+    """Parse a formatted occurrence as ISO 8601, and return ``local`` if that fails.
+
+    The result can differ from ``local``. For example, the format ``%Y-%m-01`` gives the first of the month.
+    """
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:
         return local
-    # Other formats can pass for ISO 8601: ``%y%m%d%H`` would give the year 2703.
+    # Ignore an implausible year: another format may parse as ISO 8601 by accident, as ``%y%m%d%H`` does.
     return parsed if abs(parsed.year - local.year) <= 1 else local

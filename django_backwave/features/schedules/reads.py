@@ -42,10 +42,11 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.pauses import MAX_NAMED
 
-#: The most stored schedules of each kind that a status report lists.
+#: The most stored schedules that a status report lists per category (next due, failing, paused and so on).
 MAX_LISTED_SCHEDULES = 100
 
-#: The most stored schedules that are searched for unknown or blocking jobs.
+#: The most stored schedules that a status report checks for a job name that no worker knows, or for being
+#: blocked by an unfinished job.
 MAX_SEARCHED_SCHEDULES = 10_000
 
 type ReasonsOfJob = Callable[..., Iterable[Reason]]
@@ -85,25 +86,29 @@ class Status:
     served: bool
     late_by: float
     at: datetime
-    conflicting_rules: tuple[str, ...] = ()  # in a dispute, the other rules of live workers, each with a host
+    # If workers disagree about the rule: each rule that differs from the stored one, with a worker's host.
+    conflicting_rules: tuple[str, ...] = ()
     last_job: LastJob | None = None
     sent_task: LastJob | None = None  # the Celery task that the last job has sent, with CELERY_BEAT
 
     @property
     def working_job(self) -> LastJob | None:
-        """The job that does the last occurrence's real work, and whose state shows whether it succeeded."""
+        """The job whose state shows whether the last occurrence succeeded.
+
+        This is the schedule's last job, unless that job has succeeded in sending a Celery task.
+        """
         if self.last_job and self.last_job.state != SUCCEEDED:
             return self.last_job
         return self.sent_task or self.last_job
 
     @property
     def last_at(self) -> datetime | None:
-        """The last occurrence that got a job. If it was skipped, when the blocking job was enqueued."""
+        """When the schedule last got a new job. Occurrences that were skipped don't count."""
         row, job = self.row, self.last_job
         if row.last_at is None or row.job_id is None:
             return row.last_at
         with suppress(OverflowError):
-            if job or row.job_id.version == 7:  # the id of a pruned job still says when it was made
+            if job or row.job_id.version == 7:  # if the job was pruned, its UUIDv7 still has the enqueue time
                 return min(row.last_at, to_utc(job.enqueued_at) if job else timestamp_of_id(row.job_id))
         return row.last_at
 
@@ -134,7 +139,7 @@ class Status:
 
     def upcoming(self, count: int) -> list[datetime]:
         """Return the next occurrences that will get jobs."""
-        with suppress(OverflowError, ValueError):  # a date that was edited by hand
+        with suppress(OverflowError, ValueError):  # a manual edit may have stored an out-of-range date
             if self.rule and self.is_active:
                 return self.rule.upcoming(max(self.at, self.row.done_until), count)
         return []
@@ -197,8 +202,8 @@ class StatusReader:
         """Return all declared schedules, the stored ones that are due first, and those with problems."""
         stored = self._rows.filter(job_name__isnull=False).order_by(timestamp_order("next_at"))
         rows = read_rows(stored[:MAX_LISTED_SCHEDULES])
-        for part in self._problem_queries(stored) if len(rows) == MAX_LISTED_SCHEDULES else ():
-            rows += read_rows(part[:MAX_LISTED_SCHEDULES])
+        for query in self._problem_queries(stored) if len(rows) == MAX_LISTED_SCHEDULES else ():
+            rows += read_rows(query[:MAX_LISTED_SCHEDULES])
         rows += read_rows(self._rows.filter(pk__gte=CODE_PREFIX, pk__lt=STORED_PREFIX))
         return self._build_statuses(list({row.id: row for row in rows}.values()), list(self._declared))
 
@@ -214,8 +219,11 @@ class StatusReader:
         jobs = Job.objects.filter(blocking, pk=OuterRef("job_id")).values("state")
         yield first.alias(blocker=Subquery(jobs)).filter(blocker__isnull=False)
 
-    def reasons(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
-        """Yield why a schedule makes no job now. ``of_job`` explains a job that blocks the schedule."""
+    def reasons(self, status: Status, explain_job: ReasonsOfJob) -> Iterator[Reason]:
+        """Yield the reasons why a schedule enqueues no job right now.
+
+        ``explain_job`` returns the reasons for a job, and is called for the job that blocks the schedule.
+        """
         row = status.row
         if row.paused_at:
             yield status.paused_reason()
@@ -227,13 +235,13 @@ class StatusReader:
             yield status.late_reason()
         if status.conflicting_rules:
             yield status.disputed_reason()
-        yield from self._last_job_reasons(status, of_job)
+        yield from self._last_job_reasons(status, explain_job)
         for occurrence in status.upcoming(1):
             yield build_reason(
                 "schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence)
             )
 
-    def _last_job_reasons(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
+    def _last_job_reasons(self, status: Status, explain_job: ReasonsOfJob) -> Iterator[Reason]:
         row, working = status.row, status.working_job
         jobs = Job.objects.using(self._using).filter(
             pk__in=[working.pk] if working else [], state__in=STATE_LABELS
@@ -254,7 +262,7 @@ class StatusReader:
                 yield build_reason("schedule-given-up", job=str(job.pk))
             else:
                 continue
-            yield from of_job(job, self.at, using=self._using)
+            yield from explain_job(job, self.at, using=self._using)
 
     @cached_property
     def _live_workers(self) -> list[Worker]:
@@ -263,9 +271,9 @@ class StatusReader:
     @cached_property
     def _served_ids_and_names(self) -> tuple[set[str], set[str]]:
         """The schedule ids and job names known to the live workers that run a scheduler."""
-        keepers = [each for each in self._live_workers if each.schedules is not None]
-        ids = {id for each in keepers for id in each.schedules}
-        return ids, {name for each in keepers for name in each.names}
+        schedulers = [each for each in self._live_workers if each.schedules is not None]
+        ids = {id for each in schedulers for id in each.schedules}
+        return ids, {name for each in schedulers for name in each.names}
 
     def _build_statuses(self, rows: list[ScheduleRow], ids: list[str]) -> list[Status]:
         """Return the status of each row, and of each declared schedule in ``ids`` that has no row yet."""
@@ -281,7 +289,8 @@ class StatusReader:
             row.id: self._build_status(row, last.get(row.job_id), seen=True, sent_task=sent.get(row.job_id))
             for row in rows
         }
-        # Declared schedules only ever get rows in the jobs' database or in a shard.
+        # List the declared schedules that have no row yet, but only for a database in which they will get
+        # one: the jobs' database or a shard.
         if self._using == jobs_database() or shards.alias_if_sharded(self._using):
             for id in (self._declared.keys() & ids) - found.keys():
                 found[id] = self._build_status(

@@ -7,7 +7,7 @@ from django_backwave.worker.runtime import Runtime
 
 
 class EventsAddOn(AddOn):
-    """Finds the events whose senders could not wake their jobs."""
+    """Wakes waiting jobs during the worker's sweep, in case the sender of their event failed to wake them."""
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)

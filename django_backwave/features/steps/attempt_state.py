@@ -1,8 +1,8 @@
 """The state that all steps of one attempt share: their marks, and how a step ends the attempt.
 
-A step gives the handler only a result or StepFailed. Anything else that happens in a step ends the attempt,
-and Suspended is raised to leave the handler. Catching Suspended changes nothing: no further step runs, and
-the attempt ends in the same way.
+A step either returns its result to the handler or raises StepFailed. Anything else, such as a sleep or an
+error that will be retried, ends the attempt: Suspended is raised to leave the handler. If the handler catches
+Suspended, no further step runs, and the attempt still ends in the same way.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from django_backwave.worker.running.state import AttemptState
 class AttemptEnding(NamedTuple):
     """How a step has ended the attempt.
 
-    Hooks see the ``error``. Without an ``outcome``, the error also decides the attempt's outcome.
+    ``error`` is the exception that hooks see. If ``outcome`` is None, it is derived from that exception.
     """
 
     error: BaseException
@@ -47,7 +47,7 @@ class AttemptEnding(NamedTuple):
 
 
 class SharedStepState:
-    """One attempt's progress through its steps."""
+    """The state that all steps of one attempt share: their marks, the running step, and any early ending."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
         self.attempt, self.task = attempt, task
@@ -58,7 +58,10 @@ class SharedStepState:
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Wrap BackWave's own queries. Their errors never count as a step's failure, despite ``retry_on``."""
+        """End the attempt if BackWave's own queries in the block lose the lease or meet a database outage.
+
+        These errors never count as the step's failure, whatever the job's ``retry_on`` says.
+        """
         try:
             yield
         except LeaseGone:
@@ -79,11 +82,15 @@ class SharedStepState:
         self.end_attempt(InvalidStep(text))
 
     def end_as_unroutable(self, why: str) -> NoReturn:
-        """Leave the job to another version of the code. ``why`` completes "it has recorded the step ..."."""
+        """End the attempt as unroutable, because this code doesn't match the job's recorded steps.
+
+        A worker with another version of the code may still run the job. ``why`` completes the sentence "it
+        has recorded the step ...".
+        """
         self.end_attempt(Snooze(1), Unroutable(to_storable_text(HELD_BACK_CAUSE + why)))
 
     def end_attempt(self, error: BaseException, outcome: Outcome | None = None) -> NoReturn:
-        """Leave the handler by raising Suspended. If this is called again, the first ending counts."""
+        """Store why the attempt ends, and raise Suspended to leave the handler. The first reason is kept."""
         if self.ending is None:
             self.ending = AttemptEnding(error, outcome)
         raise Suspended from None

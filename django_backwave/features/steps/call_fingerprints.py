@@ -1,9 +1,12 @@
-"""Detects that a loop's item has moved to another numbered step, using short hashes in the steps' marks.
+"""Detects that a loop with numbered steps ("send:0", "send:1") sees its items in a new order after a retry.
+
+A finished step would then be replayed for the wrong item. So each step's mark stores short hashes of its
+arguments, which later attempts compare.
 
 Only values that are the same in every attempt are hashed: model instances by their primary keys, strings,
 integers and the like. Of the variables that a lambda captures, only model instances are hashed, because the
-others may legitimately change. A suffix that counts from 0 can't be a primary key. For such steps (``deep``),
-the attributes of objects and a lambda's captured lists are searched too.
+others may legitimately change. Step numbers that start at 0 must be positions and not primary keys, so for
+such steps (``deep``) the attributes of objects and a lambda's captured lists are searched too.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -22,9 +25,9 @@ from django.db.models import Model
 
 from django_backwave.core.steps import StepRecord, base_name_of
 
-_MAX_HASHES = 12  # hashes per step
-_MAX_HASH_PARTS = 2000  # values per hash
-_MAX_DEPTH = 3  # levels of nested values
+_MAX_HASHES = 12  # the most argument hashes stored for one step
+_MAX_HASH_PARTS = 2000  # the most values that go into one hash
+_MAX_DEPTH = 3  # the most levels of nested containers that are searched for values
 
 #: The first letter of a hash says whether it was made of model instances or of other values.
 _ROW_PREFIX = "r"
@@ -34,20 +37,22 @@ _VALUE_PREFIX = "v"
 def fingerprint(
     job_id: UUID, function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, deep: bool
 ) -> list[str]:
-    """Return a hash for each argument that can be compared."""
+    """Return short hashes of a step's arguments. Values that may differ between attempts are left out."""
     given = [*args, *kwargs.values()]
     while isinstance(function, partial):
         function, given = function.func, [*given, *function.args, *function.keywords.values()]
-    held = (each for each in _captured_values(function) if deep or issubclass(type(each), Model))
+    captured = (each for each in _captured_values(function) if deep or issubclass(type(each), Model))
     hashes = {_hash_value(job_id, each, deep) for each in given}
-    hashes |= {found for each in held if (found := _hash_value(job_id, each, deep)).startswith(_ROW_PREFIX)}
+    hashes |= {
+        found for each in captured if (found := _hash_value(job_id, each, deep)).startswith(_ROW_PREFIX)
+    }
     return sorted(filter(None, hashes))[:_MAX_HASHES]
 
 
 def has_counter_suffix(name: str, known: Collection[str], *, first: int) -> bool:
-    """Whether a step's suffix is a number in a series of steps that began with the suffix ``first``."""
-    word, _, suffix = name.partition(":")
-    return suffix.isdecimal() and (suffix == str(first) or f"{word}:{first}" in known)
+    """Whether a step's name ends in a number, as in "send:3", in a series that started at ``first``."""
+    base_name, _, suffix = name.partition(":")
+    return suffix.isdecimal() and (suffix == str(first) or f"{base_name}:{first}" in known)
 
 
 def _captured_values(function: Callable[..., Any]) -> Iterator[Any]:
@@ -69,7 +74,7 @@ def _hash_value(job_id: UUID, value: Any, deep: bool) -> str:
 
 
 def _stable_parts(value: Any, depth: int, deep: bool) -> Iterator[str]:
-    kind = type(value)  # isinstance would evaluate a lazy object
+    kind = type(value)  # use type(), because isinstance() would force a lazy object to load
     if issubclass(kind, Model):
         if value.pk is not None and not value._state.adding:
             yield f"{_ROW_PREFIX}{value._meta.concrete_model._meta.label}:{value.pk}"
@@ -94,26 +99,28 @@ def _nested_values(value: Any, deep: bool) -> Iterable[Any]:
 
 
 class MovedItemDetector:
-    """Compares the arguments of one attempt's numbered steps with those that earlier attempts recorded.
+    """Detects that an item of a loop is passed to a different numbered step than in an earlier attempt.
 
-    The number may also count rounds, whose arguments legitimately change between attempts. In that case an
-    old step and a new step get the same arguments. So an item has only moved if a finished step now gets it,
-    and the step that had it before no longer does.
+    Changed arguments alone don't prove that: the numbers may count rounds, as in polling, whose arguments
+    legitimately change. So an item only counts as moved if a finished step now gets it, and the step that
+    had it before no longer does.
     """
 
     def __init__(self, known: Mapping[str, StepRecord]) -> None:
         self._known = known
-        self._current_items: dict[str, list[str]] = {}  # step name -> its item in this attempt
-        self._taken_by: dict[str, str] = {}  # a step not yet reached -> the step that now has its item
+        self._current_items: dict[str, list[str]] = {}  # step name -> its arguments' hashes in this attempt
+        # The name of a step not yet reached -> the finished step that now got its former arguments.
+        self._taken_by: dict[str, str] = {}
 
-    def check_step(self, step: StepRecord, call: Sequence[str]) -> str | None:
-        """Record a step's arguments. If an item has moved, return the finished step that now has it."""
-        item = self._current_items[step.name] = _item_hashes(call)
+    def check_step(self, step: StepRecord, hashes: Sequence[str]) -> str | None:
+        """Note a step's argument hashes. If a finished step now has another step's item, return its name."""
+        item = self._current_items[step.name] = _item_hashes(hashes)
         if (taker := self._taken_by.pop(step.name, None)) and self._current_items[taker] != item:
             return taker
         if not (step.done and item and _recorded_item_hashes(step) not in ([], item)):
             return None
-        # A suffix that starts at 1 may be a primary key, and two rows may legitimately swap a value.
+        # Step numbers that start at 1 may be primary keys, and two rows may legitimately swap a value. So for
+        # such steps, only model instances count as evidence that an item has moved.
         if not (item[0].startswith(_ROW_PREFIX) or has_counter_suffix(step.name, self._known, first=0)):
             return None
         loop = (each for each in self._known.values() if base_name_of(each.name) == base_name_of(step.name))
@@ -125,12 +132,15 @@ class MovedItemDetector:
         return None
 
     def find_step_hiding_item(self) -> str | None:
-        """Return a finished step that now has the item of an unfinished step, which the loop would skip."""
+        """Return the name of a finished step that now gets the item of an unfinished step, if there is one.
+
+        The finished step would only be replayed, so that item would never be processed.
+        """
         return next((taker for name, taker in self._taken_by.items() if not self._known[name].done), None)
 
 
-def _item_hashes(call: Sequence[str]) -> list[str]:
-    return [each for each in call if each.startswith(_ROW_PREFIX)] or list(call)
+def _item_hashes(hashes: Sequence[str]) -> list[str]:
+    return [each for each in hashes if each.startswith(_ROW_PREFIX)] or list(hashes)
 
 
 def _recorded_item_hashes(step: StepRecord) -> list[str]:

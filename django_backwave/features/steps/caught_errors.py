@@ -16,7 +16,10 @@ _LOG_FORMAT = "action=step_failed job=%s name=%s step=%s: the handler has caught
 
 
 def last_failure(attempt: AttemptState) -> Exception:
-    """Rebuild the error of a step's last try, which ended its attempt before it could be recorded."""
+    """Rebuild the exception of the job's last failed attempt from its history.
+
+    This is needed when a step's last try ended in a crash or a timeout, so the step recorded no error.
+    """
     last = next((each for each in reversed(attempt.earlier_attempts()) if each.outcome in FAILURES), None)
     if last is None or not last.error_class:
         return AttemptAbandoned("its worker died or froze, and the lease ran out")
@@ -27,9 +30,10 @@ def last_failure(attempt: AttemptState) -> Exception:
 
 
 def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseException) -> None:
-    """Report a caught failure. Call this in a copy of the handler's context.
+    """Log a step's failure that the handler has caught, and send it to error trackers.
 
-    A ``GiveUp`` is raised on purpose, and gets only a warning.
+    A ``GiveUp`` is deliberate, so it is only logged as a warning. Call this in a copy of the handler's
+    ``contextvars`` context, because it sets a context variable.
     """
     if isinstance(error, GiveUp):
         logger.warning(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)
@@ -40,6 +44,7 @@ def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseExcepti
     failed = GivenUpJob(
         id=str(job.job_id), name=job.name, outcome="step_failed", cause=step, error=error, scopes=notes.scopes
     )
-    # Send the signal before the log line, because Sentry takes an exception only once.
+    # Send the signal before logging: Sentry reports an exception only once, and only the signal has the job's
+    # details.
     job_given_up.send_robust(None, job=failed)
     logger.error(_LOG_FORMAT, job.job_id, job.name, step, exc_info=error)

@@ -1,4 +1,7 @@
-"""Finds in a handler's source which events answer the same wait, before the job has recorded that wait."""
+"""Parses a handler's source to find which events are alternatives in one ``receive_any()`` call.
+
+``send_event(unless_late=True)`` needs this if the job has not reached that call yet.
+"""
 
 import ast
 import inspect
@@ -10,7 +13,10 @@ from django_backwave.core.steps import without_suffix
 
 
 def find_competing(task: BackWaveTask | None, name: str, others: set[str]) -> set[str]:
-    """Return the events in ``others`` that may share a wait with ``name``; all of them if that is unknown."""
+    """Return the events in ``others`` that the handler awaits in the same call as the event ``name``.
+
+    If the handler's source doesn't show that, return all of ``others``.
+    """
     waits = _parse_waits_in_module(inspect.unwrap(task.func).__module__) if task and others else []
     own_waits = [wait for wait in waits if wait and name in wait]
     return others & set[str]().union(*own_waits) if own_waits and None not in waits else others
@@ -18,7 +24,10 @@ def find_competing(task: BackWaveTask | None, name: str, others: set[str]) -> se
 
 @cache
 def _parse_waits_in_module(module: str) -> list[set[str] | None]:
-    """Return the events of each wait in a module's source; None for a ``receive_any`` that computes them."""
+    """Return the event names of each ``receive`` or ``receive_any`` call in a module's source.
+
+    A ``receive_any`` whose names are not literals gives None.
+    """
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except (KeyError, OSError, SyntaxError, TypeError):
@@ -29,6 +38,8 @@ def _parse_waits_in_module(module: str) -> list[set[str] | None]:
             case ast.Call(ast.Attribute(attr="receive" | "areceive"), [ast.Constant(str(name)), *_]):
                 waits.append({without_suffix(name)})
             case ast.Call(ast.Attribute(attr="receive_any" | "areceive_any"), names):
-                words = [without_suffix(str(each.value)) for each in names if isinstance(each, ast.Constant)]
-                waits.append(set(words) if len(words) == len(names) else None)
+                base_names = [
+                    without_suffix(str(each.value)) for each in names if isinstance(each, ast.Constant)
+                ]
+                waits.append(set(base_names) if len(base_names) == len(names) else None)
     return waits

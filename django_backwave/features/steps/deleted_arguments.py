@@ -12,7 +12,8 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.worker.running.state import AttemptState
 
-#: With more rows among the arguments, checking them after each step would cost too much.
+#: Deletions are not tracked for a job with more model instances among its arguments, because checking them
+#: all after each step would be too slow.
 MAX_WATCHED_ROWS = 100
 
 _INTERRUPTING_ERRORS = {path_of_class(kind) for kind in (ProcessDied, Retry)}
@@ -24,14 +25,17 @@ class DeletedRowTracker:
     def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
         self._watched: list[Reference] = []
-        self.positions: set[int] = set()  # of the rows that steps have deleted
+        self.positions: set[int] = set()  # the indexes in ``_watched`` of the rows that steps have deleted
 
     def watch(self, references: Collection[Reference]) -> None:
         """Start tracking the rows among the job's arguments."""
         self._watched = list(references) if len(references) <= MAX_WATCHED_ROWS else []
 
     def detect_deletions(self) -> bool:
-        """Call this after a step's function. Return whether another row has been deleted."""
+        """Check which rows among the arguments are gone, and return whether any were newly deleted.
+
+        Call this after a step's function has run.
+        """
         left = {each: at for at, each in enumerate(self._watched) if at not in self.positions}
         gone = {left[each] for each in model_references.find_missing(left)}
         self.positions |= gone

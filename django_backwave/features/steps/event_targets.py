@@ -18,7 +18,7 @@ from django_backwave.store.reads import generations, outbox
 
 
 class TargetKey(NamedTuple):
-    """A job's key, and what identifies the model instances that the key is made of."""
+    """The key of the job that an event is for, and the identity of the model instances in that key."""
 
     key: str
     owner: str | None = None
@@ -26,7 +26,10 @@ class TargetKey(NamedTuple):
 
 
 def key_of_call(task: BackWaveTask, call: Any) -> TargetKey:
-    """Return the key of a call. Only the arguments in the key need to be given. Raises InvalidJob."""
+    """Return the job key that a task would get for these keyword arguments. Raises InvalidJob.
+
+    Only the arguments that the key uses need to be given.
+    """
     if not isinstance(call, Mapping):
         raise InvalidJob(
             f'for_call takes arguments by name, as in {{"order": order}}, got {short_repr(call)}.'
@@ -41,20 +44,20 @@ def key_of_call(task: BackWaveTask, call: Any) -> TargetKey:
     )
 
 
-def find_job_by_key(task: Any, keyed: TargetKey, using: str) -> Job | None:
+def find_job_by_key(task: Any, target: TargetKey, using: str) -> Job | None:
     """Return the key's unfinished job, or else its newest, from any queue. The task's own queue is preferred.
 
-    The unfinished job need not be the newest, because an older generation may have been requeued.
+    An unfinished job wins over a newer one, because an older job with this key may have been requeued.
     """
     found: list[Job] = []
-    for key in key_owners.possible_keys(keyed.key, keyed.owner, keyed.write_aliases):
+    for key in key_owners.possible_keys(target.key, target.owner, target.write_aliases):
         for queue in generations.queues_with_key(key, using=using) | {task.queue_name}:
             job = generations.newest_unfinished(queue, key, using=using)
             job = job or next(iter(generations.list_generations(queue, key, limit=1, using=using)), None)
             if (
                 job
                 and job.name in registry.names_of(task.job_name)
-                and not _belongs_to_other_owner(job, keyed, using)
+                and not _belongs_to_other_owner(job, target, using)
             ):
                 found.append(job)
     return max(
@@ -64,14 +67,14 @@ def find_job_by_key(task: Any, keyed: TargetKey, using: str) -> Job | None:
     )
 
 
-def _belongs_to_other_owner(job: Job, keyed: TargetKey, using: str) -> bool:
-    """Whether an enqueue for the same model instances would resolve to a different key than the job's."""
-    if not (row := keyed.owner and generations.key_row(job.queue, keyed.key, using=using)):
+def _belongs_to_other_owner(job: Job, target: TargetKey, using: str) -> bool:
+    """Whether the job's key was made for rows of another model or database with the same primary keys."""
+    if not (row := target.owner and generations.key_row(job.queue, target.key, using=using)):
         return False
-    claim = job.queue, keyed.key, keyed.owner, row.owner
+    claim = job.queue, target.key, target.owner, row.owner
     [key] = key_owners.resolve_keys([claim], clock.read(using), using)
-    if keyed.write_aliases and (row := generations.key_row(job.queue, key, using=using)):
-        key = key_owners.resolve_routed_key(row, keyed.owner, keyed.write_aliases)
+    if target.write_aliases and (row := generations.key_row(job.queue, key, using=using)):
+        key = key_owners.resolve_routed_key(row, target.owner, target.write_aliases)
     return bool(key != job.key)
 
 

@@ -73,24 +73,24 @@ def send_event(
 
     try:
         name = check_step_word(name, "The name in send_event()")
-        using, keyed = (
+        using, target_key = (
             check_database_alias(using, "using of send_event()"),
             _resolve_target_key(job, name, key, for_call),
         )
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    using = using or (_database_of_job(job) if keyed is None else _database_of_key(job, for_call))
+    using = using or (_database_of_job(job) if target_key is None else _database_of_key(job, for_call))
     _refuse_foreign_transaction(using)
     take_sqlite_write_lock(using)
     row = (
-        event_targets.find_job_by_key(job, keyed, using)
-        if keyed
+        event_targets.find_job_by_key(job, target_key, using)
+        if target_key
         else event_targets.find_job_by_id(_parse_job_id(job), using)
     )
     task = job if isinstance(job, BackWaveTask) else _find_receiving_task(row, name)
     text = _encode_event_value(task, name, value)
     if row is None:
-        target = quote_if_needed(keyed.key if keyed else str(getattr(job, "id", job)))
+        target = quote_if_needed(target_key.key if target_key else str(getattr(job, "id", job)))
         logger.warning(
             "action=event_not_sent event=%s to=%s: there is no such job", quote_if_needed(name), target
         )
@@ -181,8 +181,8 @@ def _database_of_key(task: object, for_call: Mapping[str, Any] | None) -> str:
         return placement.database_for_enqueue(task)
     rows = [each for each in (for_call or {}).values() if isinstance(each, Model)]
     # As in an enqueue, the shard of a model instance takes precedence over the caller's shard.
-    home = shard_choice.shard_of_instances(rows) if conf.shards() and not conf.block_database.get() else None
-    return home or placement.database_for_name("send_event() with a key")
+    shard = shard_choice.shard_of_instances(rows) if conf.shards() and not conf.block_database.get() else None
+    return shard or placement.database_for_name("send_event() with a key")
 
 
 def _parse_job_id(job: object) -> UUID:

@@ -58,7 +58,7 @@ class Failure(NamedTuple):
 
 
 class FunctionRunner:
-    """Runs the function steps of one attempt, which are those of ``context.step()``."""
+    """Runs the functions that a handler passes to ``context.step()``, and records their results or errors."""
 
     def __init__(self, state: SharedStepState) -> None:
         self._state = state
@@ -69,37 +69,42 @@ class FunctionRunner:
         self._outer_transactions: set[str] = set()  # the aliases that had a transaction when the step began
         self.options = {str(each): each for each in state.task.steps if isinstance(each, Step)}
         self.failures: dict[str, Failure] = {}
-        self.follows_failure = False  # the handler has met a failure, and no step has run since
+        self.follows_failure = False  # true from a step's failure until the next step has run
 
     def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
         """Run a step's function within the step's own timeout and attempts, if it has any."""
-        attempt, marks, own = self._attempt, self._marks, self.options.get(base_name_of(step.name))
-        most = attempt.job.max_attempts
-        if own is not None and not step.detail.get("after_error"):
-            most = own.max_attempts or marks.max_attempts
-            # The job's row must allow one more failure, or a crash in the last try would dead-letter the job.
-            if "max_attempts" not in step.detail or attempt.job.max_attempts <= most:
-                step = marks.write(step.with_detail(max_attempts=marks.max_attempts), max_attempts=most + 1)
-            elif attempt.job.failures >= most:
+        attempt, marks, options = self._attempt, self._marks, self.options.get(base_name_of(step.name))
+        max_attempts = attempt.job.max_attempts
+        if options is not None and not step.detail.get("after_error"):
+            max_attempts = options.max_attempts or marks.max_attempts
+            # Give the job one more attempt than the step may use. Otherwise a crash in the step's last try
+            # would dead-letter the job, and the handler could not catch StepFailed.
+            if "max_attempts" not in step.detail or attempt.job.max_attempts <= max_attempts:
+                step = marks.write(
+                    step.with_detail(max_attempts=marks.max_attempts), max_attempts=max_attempts + 1
+                )
+            elif attempt.job.failures >= max_attempts:
                 error = last_failure(attempt)
                 return self._record_final_failure(step, error, Failed(describe_error(error)))
-        # Record that this step has begun. Otherwise a requeue would reopen the failed step that led here.
+        # This step follows a failed one, so write its mark before it runs. A requeue retries a failed step if
+        # that has the last mark, which must not happen once the handler has begun to react to the failure.
         if self.follows_failure and step.name not in marks.known:
             marks.write(step, advances=False)
-        if own is None or own.timeout is None:
-            return self._run_and_record(function, atomic, step, most)
-        attempt.set_step_timeout(own.timeout)
+        if options is None or options.timeout is None:
+            return self._run_and_record(function, atomic, step, max_attempts)
+        attempt.set_step_timeout(options.timeout)
         try:
-            done = self._run_and_record(function, atomic, step, most)
+            done = self._run_and_record(function, atomic, step, max_attempts)
         finally:
             attempt.set_step_timeout(None)
         if attempt.switch.reason is StopReason.TIMEOUT and attempt.deadline is attempt.step_deadline:
-            # The step finished after its timeout, and the request to stop can't be withdrawn.
+            # The step finished after its timeout. The stop request can't be withdrawn, so end this attempt
+            # without a failure, and let the next attempt continue.
             self._state.end_attempt(Snooze(1), Released())
         return done
 
     def _run_and_record(
-        self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int
+        self, function: Callable[[], Any], atomic: bool, step: StepRecord, max_attempts: int
     ) -> StepRecord:
         marks, called, stored = self._marks, False, list[str]()
 
@@ -123,7 +128,8 @@ class FunctionRunner:
                 done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
-            # This may recur in each attempt, so it must count as a failure.
+            # An open SQLite iterator would block this step in every attempt. So count that as a failure, or
+            # the job would be retried forever.
             if is_stale_snapshot(error.__cause__ or error):
                 raise Retry(
                     1,
@@ -136,12 +142,15 @@ class FunctionRunner:
         except Exception as error:
             if self._state.ending is not None or not called or (stored and is_outage(error)):
                 raise
-            return self._handle_step_error(step, error, most)
+            return self._handle_step_error(step, error, max_attempts)
         return done if atomic else marks.write(done)
 
     @contextmanager
     def _recording_deletions_at_shutdown(self, step: StepRecord) -> Iterator[None]:
-        """If a shutdown stops the step, record the argument rows that it deleted, so the job can resume."""
+        """If a shutdown interrupts the step, record which model instances of the job's arguments it deleted.
+
+        The next attempt can then resume without those rows.
+        """
         try:
             yield
         except (Stopped, CancelledError):
@@ -202,7 +211,10 @@ class FunctionRunner:
 
     @contextmanager
     def _forbid_writes(self, connection: Any) -> Iterator[None]:
-        """Reject a step that writes, or adds an ``on_commit`` function, in a transaction around the step."""
+        """Dead-letter the job if the step writes inside a transaction that the handler opened before it.
+
+        Registering an ``on_commit`` function counts as a write.
+        """
 
         def refuse() -> None:
             self._state.reject_misuse(
@@ -229,18 +241,20 @@ class FunctionRunner:
                 "statement."
             )
 
-    def _handle_step_error(self, step: StepRecord, error: Exception, most: int) -> StepRecord:
+    def _handle_step_error(self, step: StepRecord, error: Exception, max_attempts: int) -> StepRecord:
         """Record a step's error if this was its last try. Otherwise end the attempt with the error."""
         job = self._attempt.job
         add_error_note(error, f"In the step {step.name!r}.")
         outcome = self._outcome_of_error(error)
-        # A step that was asked to stop may fail because of that request, for example in a ``finally`` block.
+        # If a stop was requested, the error may be its consequence, for example from a ``finally`` block. The
+        # attempt then ends as stopped, and the step doesn't count as failed.
         stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
-        is_last, has_deleted = job.failures + 1 >= most, False
+        is_last, has_deleted = job.failures + 1 >= max_attempts, False
         with suppress(DatabaseError, InterfaceError):
             has_deleted = self._marks.deleted.detect_deletions()
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
-            # The step may have had an effect. Write a mark, so that code without this step won't run the job.
+            # The step may have had an effect already. Record it as begun, so that a version of the code that
+            # doesn't declare this step refuses to run the job.
             if (has_deleted or step.name not in self._marks.known) and self._marks.commits_immediately:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
@@ -264,11 +278,12 @@ class FunctionRunner:
         """Return the outcome that a step's error would give the attempt."""
         attempt, task = self._attempt, self._task
         outcome = outcomes.from_exception(attempt, task, error)
-        # An outage is retried despite ``retry_on``. Otherwise a failover would fail every job in a step.
+        # Retry after a database outage even if ``retry_on`` doesn't list it. Otherwise a failover would fail
+        # every step that is running.
         if isinstance(outcome, Failed) and is_outage(unwrap_group(error)):
             outcome = replace(outcome, final=isinstance(unwrap_group(error), task.give_up_on))
         outcome = outcomes.with_backoff(attempt, outcome, task)
-        attempt.error = None  # the handler may still catch the failure and continue
+        attempt.error = None  # this is not the attempt's error yet: the handler may catch the step's failure
         return outcome
 
     def report_caught_failures(self) -> None:

@@ -18,7 +18,7 @@ EXCERPT_LENGTH = 200
 
 
 class Wait(NamedTuple):
-    """The sleep or the receive in which a job waits."""
+    """The ``sleep()`` or ``receive()`` step in which a job is waiting."""
 
     name: str
     kind: str
@@ -27,7 +27,10 @@ class Wait(NamedTuple):
 
 
 def current_waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
-    """Return each job's current wait, if any. A deploy may leave several steps open; the last one counts."""
+    """Return the ``sleep()`` or ``receive()`` step in which each of these jobs is waiting, if any.
+
+    After a deploy, a job may have several unfinished steps. The one that was written last is used.
+    """
     found = steps.order_by_last_write(steps.step_marks(job_ids, using).filter(done_at=None).defer("result"))
     records = {mark.job_id: steps.to_step_record(mark) for mark in found}
     last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
@@ -42,7 +45,8 @@ def was_woken(job_id: UUID, names: Collection[str], *, using: str) -> bool:
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
     """Return a job's steps, and the events that it has not received.
 
-    Without ``secrets`` the ``text`` of each is empty.
+    Each has the attribute ``text``: the start of its result, error or value. That may be sensitive, so it is
+    empty unless ``secrets`` is true.
     """
 
     def excerpt(*columns: str) -> Any:

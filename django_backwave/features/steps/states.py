@@ -35,7 +35,7 @@ def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
 
 
 def state_of(mark: Any, *, failed: bool, goes_on: bool) -> Any:
-    """Return the ``state`` of a step's mark. ``goes_on`` says whether the step's job is unfinished."""
+    """Return a step's state as shown to users. ``goes_on`` says whether the step's job is unfinished."""
     if failed:
         return "timed_out" if mark.kind == Kind.RECEIVE else "failed"
     if mark.done_at is not None:

@@ -1,4 +1,4 @@
-"""Runs the steps of one attempt. A step with a mark is replayed; any other runs and gets a mark (G19)."""
+"""Runs the steps of one attempt (G19). A finished step returns its recorded result, and doesn't run again."""
 
 import asyncio
 import hashlib
@@ -61,11 +61,11 @@ class StepRunner(SharedStepState):
         self._unawaited: list[str] = []  # the steps whose coroutines were created but not awaited yet
         self._abandoned: str | None = None  # the step for which the handler has stopped waiting
 
-    # Called by the execution.
+    # The worker's ``Execution`` calls the methods below.
 
     @property
     def failures(self) -> int:
-        """The job's failures since its last new mark."""
+        """How often the job has failed since it last recorded a step."""
         return self.attempt.job.failures
 
     @property
@@ -84,17 +84,20 @@ class StepRunner(SharedStepState):
                 outages.record_handler_error(error, self.attempt.using)
 
     def outcome_if_unrunnable(self) -> Unroutable | None:
-        """Return why the handler must not start: the job has recorded a step that is no longer declared."""
-        for word in map(base_name_of, self.marks.known):
-            if word not in self.task.steps:
+        """Return an Unroutable outcome if the job has recorded a step that this code no longer declares."""
+        for name in map(base_name_of, self.marks.known):
+            if name not in self.task.steps:
                 return Unroutable(
-                    f"{HELD_BACK_CAUSE}{word!r}, which is not in steps=. If it was renamed, give it its old "
+                    f"{HELD_BACK_CAUSE}{name!r}, which is not in steps=. If it was renamed, give it its old "
                     "name again. If it was removed, leave its name there"
                 )
         return None
 
     def expect_rows(self, references: Collection[Reference]) -> Callable[[Reference], bool]:
-        """Track the rows among the arguments. Return a function that says whether a row may be missing."""
+        """Start tracking which model instances among the job's arguments are deleted by its steps.
+
+        Return a function that says whether a missing instance is acceptable, because a step deleted it.
+        """
         self.marks.deleted.watch(references)
         return self.marks.deleted.may_be_missing
 
@@ -103,7 +106,10 @@ class StepRunner(SharedStepState):
         return self.ending.outcome if self.ending is not None and self.ending.error is error else None
 
     def call(self, handler: Callable[[], Any]) -> Any:
-        """Run the handler. If a step has ended the attempt, that ending counts, even if it was caught."""
+        """Run the handler, and return its value.
+
+        If a step has ended the attempt, raise that step's error, even if the handler caught Suspended.
+        """
         value = None
         with self._handling_handler_exit():
             value = handler()
@@ -168,10 +174,10 @@ class StepRunner(SharedStepState):
                 "Give that step atomic=True."
             )
 
-    # Called by the job's context.
+    # ``JobContext`` calls the methods below, on behalf of the handler.
 
     def prefix_with_step(self, name: str) -> str:
-        """Return a name for ``idempotency_key()`` or ``once()`` that no other step can have."""
+        """Make a name for ``idempotency_key()`` or ``once()`` unique by adding the running step's name."""
         if self.current_step is None:
             self.reject_misuse(
                 f"{self.task.module_path} has steps, so idempotency_key() and once() belong inside a step's "
@@ -211,21 +217,24 @@ class StepRunner(SharedStepState):
                 f"context.receive_any() in {self.task.module_path} takes names from @job(steps=…), one by "
                 f"one, got {short_repr(others)}."
             )
-        words = list(dict.fromkeys(base_name_of(str(each)) for each in names))
-        if len(words) > 1 and isinstance(name, str):
-            name = self._recorded_wait_name(name, words)
+        event_names = list(dict.fromkeys(base_name_of(str(each)) for each in names))
+        if len(event_names) > 1 and isinstance(name, str):
+            name = self._recorded_wait_name(name, event_names)
         step, value = self._run_or_replay_step(
-            Kind.RECEIVE, name, partial(waits.receive, self, words, timeout)
+            Kind.RECEIVE, name, partial(waits.receive, self, event_names, timeout)
         )
-        if step.event not in words:
+        if step.event not in event_names:
             self.end_as_unroutable(
                 f"{step.name!r} with the event {step.event!r}, for which it no longer waits"
             )
         return step.event or "", value
 
-    def _recorded_wait_name(self, name: str, words: list[str]) -> str:
-        """Return the name under which a wait was recorded, even if a deploy has reordered its events."""
-        others = (word + name.removeprefix(base_name_of(name)) for word in words)
+    def _recorded_wait_name(self, name: str, event_names: list[str]) -> str:
+        """Return the step name under which a ``receive_any()`` was recorded, or ``name`` if it is new.
+
+        The step is named after its first event, so the names differ if a deploy has reordered the events.
+        """
+        others = (base_name + name.removeprefix(base_name_of(name)) for base_name in event_names)
         known = self.marks.known
         begun = (each for each in others if each in known and each not in self._reached)
         return next((each for each in begun if known[each].kind == Kind.RECEIVE), name)
@@ -233,30 +242,32 @@ class StepRunner(SharedStepState):
     def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that runs a call of ``step``, ``sleep`` or ``receive`` in a thread.
 
-        The name is recorded to detect a missing ``await``: ``if areceive(…)`` would always be true.
+        The name is remembered until then, to detect a missing ``await``. Without that check, the mistake
+        ``if context.areceive(...)`` would go unnoticed, because a coroutine is always true.
         """
         self._unawaited.append(name)
         return self._await_in_thread(name, call)
 
     async def _await_in_thread(self, name: str, call: Callable[[], Any]) -> Any:
         self._unawaited.remove(name)
-        # Only the handler's own task may await a step. The handler could return before another task has
-        # finished, and of two concurrent waits only one would count.
-        if (own := self.handler_task) is None or asyncio.current_task() is not own:
+        # Only the handler's own asyncio task may await a step. Otherwise the handler could return while a
+        # step still runs, or two steps could wait concurrently although the job can record only one wait.
+        if (handler_task := self.handler_task) is None or asyncio.current_task() is not handler_task:
             self.reject_misuse(
                 f"{self.task.module_path} awaits the step {short_repr(name)} in another task or event loop. "
                 "Steps run one after the other: await each in the async handler itself, and gather "
                 "coroutines inside one step."
             )
-        cancels = own.cancelling()
+        cancels = handler_task.cancelling()
         try:
             return await sync_to_async(call)()
         finally:
-            # A cancelled step's thread keeps running, so the handler must not act as if the step had failed.
-            if own.cancelling() > cancels and self.attempt.switch.reason is None:
+            # If the await was cancelled, the step's thread still runs. Remember that, to refuse later steps:
+            # the handler must not continue as if this step had failed.
+            if handler_task.cancelling() > cancels and self.attempt.switch.reason is None:
                 self._abandoned = self._abandoned or name
 
-    # Shared by all kinds of steps.
+    # The methods below serve ``step``, ``sleep`` and ``receive`` alike.
 
     def _run_or_replay_step(
         self, kind: Kind, name: str, advance: Callable[[StepRecord], StepRecord], call: Sequence[str] = ()
@@ -266,7 +277,7 @@ class StepRunner(SharedStepState):
             raise Suspended
         handled = sys.exception()
         try:
-            # Report first, because a crash in this step would lose the report.
+            # Report earlier steps' caught failures first, because a crash in this step would lose them.
             self._functions.report_caught_failures()
             step = self._validate_step(kind, name)
             self._raise_if_item_moved(self._moved_items.check_step(step, call))
@@ -321,7 +332,8 @@ class StepRunner(SharedStepState):
                 step = advance(step)
         finally:
             self.current_step = None
-        # A replay must not hide that the handler has stopped waiting for the step.
+        # Tests may end the attempt after each step to exercise replays. Skip that if the handler has
+        # cancelled its await, because the replay would hide that mistake.
         is_awaited = not (self._abandoned or (self.handler_task and self.handler_task.cancelling()))
         if self.ends_after_each_step and step.error is None and is_awaited:
             self.end_attempt(Snooze(1), Released())
@@ -329,10 +341,10 @@ class StepRunner(SharedStepState):
         return step
 
     def _allow_step_during_error(self, step: StepRecord, error: BaseException) -> StepRecord:
-        """Allow a step to run while an error is being handled, but only if that error is never retried.
+        """Let a step start inside an ``except`` block only if the error is of a kind that is never retried.
 
-        An error that has merely used up the attempts may not recur after a requeue, and the job must then be
-        able to continue its normal path.
+        Otherwise end the attempt with that error. A retry or a requeue might not raise it again, and the job
+        must then be able to take its normal path, with no cleanup step recorded.
         """
         if isinstance(unwrap_group(error), Snooze) or not self.task.is_final(error):
             add_error_note(
@@ -405,7 +417,7 @@ class StepRunner(SharedStepState):
 
 
 def _may_be_transient(error: BaseException) -> bool:
-    """Whether an error may not recur in the next try, which would then take another branch."""
+    """Whether an error might not be raised again in the next attempt. A StepFailed always is."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(_may_be_transient, error.exceptions))
     return isinstance(error, Exception) and not isinstance(error, StepFailed)

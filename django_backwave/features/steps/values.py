@@ -1,7 +1,7 @@
 """Encodes the results of steps and the values of events, in the same way as a job's arguments.
 
-Values that release 0.3 stored as plain JSON are still stored that way, unless the job's ``types`` names their
-class. Existing handlers rely on getting a ``Decimal`` back as a string.
+Types that release 0.3 converted to plain JSON are still converted, because existing handlers rely on getting
+a ``Decimal`` back as a string. Such a type is preserved only if the job lists it in ``types``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from django_backwave.core.jsontext import decode_json, encode_json
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
 
-#: The type tags that only results have: for a dict with non-string keys, and for the result of an enqueue.
+#: Type tags for values that steps support but job arguments don't: a dict with non-string keys, and a
+#: ``JobResult``.
 _PAIRS_TAG = "$pairs"
 _JOB_TAG = "$job"
 
@@ -38,17 +39,17 @@ _STRING_ENCODED_TYPES = (date, time, timedelta, Decimal, UUID, bytes)
 _TYPED_PREFIX = encode_json([TYPED]).removesuffix("]")
 
 
-def encode(task: BackWaveTask, value: Any, most: int) -> str:
-    """Encode a value for storage, in at most ``most`` bytes. Raises TypeError or ValueError."""
-    writer, text = _ValueWriter(task, most), None
+def encode(task: BackWaveTask, value: Any, max_bytes: int) -> str:
+    """Encode a value for storage, in at most ``max_bytes``. Raises TypeError or ValueError."""
+    writer, text = _ValueWriter(task, max_bytes), None
     with suppress(TooLarge, OverflowError):
         plain = writer.value(value)
         text = encode_json(plain)
         if writer.typed or is_typed(text):
             text = encode_json([TYPED, escape_tags(plain)])
-    if text is None or len(text.encode()) > most:
+    if text is None or len(text.encode()) > max_bytes:
         raise ValueError(
-            f"More than {most:,} bytes of JSON (store the data elsewhere, and hand over its key)"
+            f"More than {max_bytes:,} bytes of JSON (store the data elsewhere, and hand over its key)"
         )
     return text
 
@@ -59,7 +60,7 @@ def is_typed(text: str) -> bool:
 
 
 def decode_keeping_tags(text: str) -> Any:
-    """Return a stored value as JSON data that keeps its type tags, like a result's ``args``."""
+    """Parse a stored value as JSON, leaving its type tags in place instead of restoring the Python types."""
     stored = decode_json(text)
     return unescape_tags(stored[1]) if is_typed(text) and len(stored) == 2 else stored
 
@@ -88,7 +89,8 @@ class _ValueWriter(TagEncoder):
         ):
             return self._encode_exactly(value, depth)
         if issubclass(kind, LazyObject):
-            return self._encode_loosely(value._wrapped, depth)  # isinstance has evaluated it
+            # The isinstance() call above has already made the lazy object load ``_wrapped``.
+            return self._encode_loosely(value._wrapped, depth)
         if kind is Tagged or isinstance(value, QuerySet):
             return self._encode_container(
                 dict(value) if kind is Tagged else list(value), depth, self._encode_loosely
@@ -98,7 +100,8 @@ class _ValueWriter(TagEncoder):
         return super()._encode_non_json(value, depth)
 
     def _is_declared_type(self, kind: type) -> bool:
-        scalar = scalar_of(kind)  # also compare the scalar types, because freezegun replaces the classes
+        # Compare by scalar type too, because freezegun replaces ``date`` and ``datetime`` with fakes.
+        scalar = scalar_of(kind)
         return kind in self._task.types or (scalar is not None and scalar in map(scalar_of, self._task.types))
 
     def _encode_exactly(self, value: Any, depth: int) -> Any:
@@ -113,13 +116,16 @@ class _ValueWriter(TagEncoder):
 
     def _encode_container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
         kinds = set(map(type, value)) if isinstance(value, Mapping) else ()
-        odd = {kind for kind in kinds if not issubclass(kind, str) or issubclass(kind, self._exact_types)}
-        if not odd:
+        special_key_types = {
+            kind for kind in kinds if not issubclass(kind, str) or issubclass(kind, self._exact_types)
+        }
+        if not special_key_types:
             return super()._encode_container(value, depth, write)
         as_text = all(
-            issubclass(kind, (int, float, type(None), Promise, *_STRING_ENCODED_TYPES)) for kind in odd
+            issubclass(kind, (int, float, type(None), Promise, *_STRING_ENCODED_TYPES))
+            for kind in special_key_types
         )
-        if not as_text or dict in self._task.types or all(map(self._is_declared_type, odd)):
+        if not as_text or dict in self._task.types or all(map(self._is_declared_type, special_key_types)):
             return self._write_as_pairs(value, depth, write)
         plain = {payload.stringify_key(key): each for key, each in value.items()}
         payload.check_keys_differ(plain, value)

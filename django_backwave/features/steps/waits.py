@@ -1,7 +1,7 @@
 """The steps that wait: for a time, or for an event.
 
 An event that is committed after the deadline is still received, unless the timeout is recorded by then.
-Rescheduling the job can move the end of a sleep either way, but can only delay the timeout of a receive.
+An operator's reschedule can shorten or extend a sleep, but can only extend the timeout of a ``receive()``.
 """
 
 from typing import Any, NoReturn
@@ -24,26 +24,33 @@ from django_backwave.worker.database import session_changes
 
 
 @session_changes.untracked()
-def sleep(course: SharedStepState, length: Any, step: StepRecord) -> StepRecord:
-    """Record a sleep as done if its time is over. Otherwise end the attempt until then."""
-    step, left = _with_deadline(course, step, length)
-    return _suspend_attempt(course, step, left) if left > 0 else course.marks.write(step._replace(done=True))
+def sleep(course: SharedStepState, duration: Any, step: StepRecord) -> StepRecord:
+    """Record a sleep as done if its time is over. Otherwise end the attempt, to resume after the sleep."""
+    step, seconds_left = _with_deadline(course, step, duration)
+    return (
+        _suspend_attempt(course, step, seconds_left)
+        if seconds_left > 0
+        else course.marks.write(step._replace(done=True))
+    )
 
 
 @session_changes.untracked()
-def receive(course: SharedStepState, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
-    """Record the oldest of these events, or the timeout. If there is neither yet, end the attempt."""
-    # Read the clock first, so that no timely event is missed.
-    step, left = _with_deadline(course, step, timeout)
-    step = step.with_detail(events=words, words=list(course.task.steps))
+def receive(course: SharedStepState, event_names: list[str], timeout: Any, step: StepRecord) -> StepRecord:
+    """Take the oldest event with one of these names as the step's result, or record that the wait timed out.
+
+    If there is no event and time is left, end the attempt, so that the job waits.
+    """
+    # Read the clock before looking for events, so that an event sent just before the deadline is not missed.
+    step, seconds_left = _with_deadline(course, step, timeout)
+    step = step.with_detail(events=event_names, words=list(course.task.steps))
     job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()
-    if left > 0 and events.oldest_event(job_id, words, using=using) is None:
-        _suspend_attempt(course, step, left)
+    if seconds_left > 0 and events.oldest_event(job_id, event_names, using=using) is None:
+        _suspend_attempt(course, step, seconds_left)
 
     def take() -> StepRecord:
         lock_waits(job_id, using=using)
-        if (event := events.oldest_event(job_id, words, using=using)) is None:
-            error = f"no event {' or '.join(map(repr, words))} came in time"
+        if (event := events.oldest_event(job_id, event_names, using=using)) is None:
+            error = f"no event {' or '.join(map(repr, event_names))} came in time"
             return step._replace(done=True, error=error)
         event_id, name, value = event
         taken.append(event_id)
@@ -53,16 +60,16 @@ def receive(course: SharedStepState, words: list[str], timeout: Any, step: StepR
         for event_id in taken:
             events.remove(event_id, using=using)
 
-    # Lock the job before its event, in the same order as ``events.wake_waiting_jobs``. That function then
-    # skips the job instead of waiting for the lock.
+    # Delete the event only after the mark is written, which locks the job's row. ``wake_waiting_jobs`` takes
+    # its locks in the same order, so it skips this job instead of waiting for the event's lock.
     return course.marks.write_with(take, then=remove)
 
 
-def _with_deadline(course: SharedStepState, step: StepRecord, length: Any) -> tuple[StepRecord, float]:
+def _with_deadline(course: SharedStepState, step: StepRecord, duration: Any) -> tuple[StepRecord, float]:
     """Return the step with its ``until`` set, and the seconds until then."""
     course.marks.check_connection()
     now = clock.read(course.attempt.using)
-    until = step.until or end_of_wait(length, now, f"The time of context.{step.kind}({step.name!r})")
+    until = step.until or end_of_wait(duration, now, f"The time of context.{step.kind}({step.name!r})")
     return step._replace(until=until), seconds_between(now, until)
 
 

@@ -1,6 +1,7 @@
 """Writes and prunes logs.
 
-These writes need no fence: each attempt belongs to only one worker, and a stale attempt's lines matter too.
+These writes don't check the lease: only one worker writes each attempt's log, and the lines of an attempt
+that has lost its lease are still worth keeping.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,10 +18,10 @@ from django_backwave.store.database.errors import is_data_rejected
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.latches.sweep import Pager
 
-#: The rows in one statement. This many full logs fit into one MariaDB packet.
+#: The most logs written in one statement. This many logs of the maximum length fit into one MariaDB packet.
 WRITE_BATCH_SIZE = 50
 
-#: The logs that one prune checks.
+#: How many logs are checked at a time for whether their job still exists.
 PRUNE_BATCH_SIZE = 500
 
 
@@ -31,7 +32,9 @@ def write(rows: Sequence[Log], *, using: str) -> None:
     except (DatabaseError, UnicodeError) as error:
         if isinstance(error, DatabaseError) and not is_data_rejected(error):
             raise
-        for row in rows:  # the database's encoding lacks a character, which would block all logs
+        # The database's encoding can't store some character. Escape all non-ASCII characters and try again,
+        # or this batch would fail forever and block all later logs.
+        for row in rows:
             row.text = row.text.encode("ascii", "backslashreplace").decode()
         upsert(Log, rows, ["text"], using=using)
     for row in rows:
@@ -42,8 +45,8 @@ def write(rows: Sequence[Log], *, using: str) -> None:
 
 def remove(ids: Collection[UUID], *, using: str) -> None:
     """Delete logs by their ids."""
-    for some in batched(ids, PRUNE_BATCH_SIZE):
-        Log.objects.using(using).filter(pk__in=some).delete()
+    for batch in batched(ids, PRUNE_BATCH_SIZE):
+        Log.objects.using(using).filter(pk__in=batch).delete()
 
 
 def _annotate_has_job(using: str) -> Any:

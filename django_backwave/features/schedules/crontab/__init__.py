@@ -40,7 +40,10 @@ class RuleWarning(NamedTuple):
 
 
 def parse_rule(when: object, tz: object = None, *, name: str | None = None) -> ScheduleRule:
-    """Parse a rule given in code. The schedule's ``name`` determines ``H``. Raises InvalidSchedule."""
+    """Parse a crontab string or a timedelta that was given in code. Raises InvalidSchedule.
+
+    ``name`` is the schedule's name. Its hash chooses the value for each ``H`` in the crontab.
+    """
     if isinstance(when, str):
         if tz is None:
             _warn_if_celery_zone_differs(name or "")
@@ -56,7 +59,10 @@ def parse_rule(when: object, tz: object = None, *, name: str | None = None) -> S
 
 
 def _warn_if_celery_zone_differs(name: str) -> None:
-    """Warn if Celery has another zone: a crontab copied from ``beat_schedule`` would fire at another hour."""
+    """Warn if ``CELERY_TIMEZONE`` differs from ``TIME_ZONE``.
+
+    A crontab that was copied from Celery's ``beat_schedule`` would then fire at a different hour.
+    """
     celery_zone = getattr(settings, "CELERY_TIMEZONE", None)
     if celery_zone and str(celery_zone) != settings.TIME_ZONE:
         text = (
@@ -102,5 +108,5 @@ def _make_interval_rule(seconds: float) -> IntervalRule:
 
 
 @lru_cache(maxsize=4096)
-def _make_cron_rule(typed: str, zone: ZoneInfo, name: str | None) -> CronRule:
-    return CronRule(normalize_crontab(typed, name), zone)
+def _make_cron_rule(expression: str, zone: ZoneInfo, name: str | None) -> CronRule:
+    return CronRule(normalize_crontab(expression, name), zone)

@@ -46,7 +46,7 @@ def _describe_times(minutes: list[int], hours: list[int]) -> str:
 
 
 def _describe_days(cron: CronSim) -> str:
-    """Describe the days. Return an empty string if the rule matches every day."""
+    """Describe in English on which days a crontab matches. Return an empty string if it matches every day."""
     dates, weekdays = _describe_days_of_month(cron), _describe_weekdays(cron)
     if dates and weekdays:
         return f"{dates}, but only on {weekdays}" if cron.day_and else f"{dates}, and also on {weekdays}"
@@ -75,11 +75,11 @@ def _describe_numbers(unit: str, values: list[int]) -> str:
     return f"{unit}{'s' if len(values) > 1 else ''} {_join_with_and(_describe_ranges(values, str))}"
 
 
-def _describe_ranges(values: Iterable[int], word: Callable[[int], str]) -> list[str]:
-    """Return a word for each value, but "first to last" for three or more consecutive values."""
+def _describe_ranges(values: Iterable[int], label_of: Callable[[int], str]) -> list[str]:
+    """Return the label of each value, and shorten three or more consecutive values to "first to last"."""
     spans: list[str] = []
     for run in _group_consecutive(values):
-        spans += [f"{word(run[0])} to {word(run[-1])}"] if len(run) > 2 else map(word, run)
+        spans += [f"{label_of(run[0])} to {label_of(run[-1])}"] if len(run) > 2 else map(label_of, run)
     return spans
 
 

@@ -1,6 +1,7 @@
-"""Parses a crontab line as people type it, and normalizes it to five *plain* fields.
+"""Parses a crontab line as people type it, and normalizes it to five standard fields.
 
-Plain fields have no ``H`` and no wrapping range, so cronsim and the workers of every release can read them.
+The normalized fields contain no ``H`` (a value derived from the schedule's name) and no range that wraps
+around, such as ``22-2``. So the cronsim library and the workers of every release can read them.
 """
 
 import re
@@ -20,7 +21,7 @@ from django_backwave.features.schedules.crontab.zones import zone_names
 
 
 class _Field(NamedTuple):
-    """One of the five crontab fields. ``values`` is its full range, and ``words`` are their names, if any."""
+    """One of the five crontab fields. ``values`` is its range, and ``words`` has month or weekday names."""
 
     name: str
     allowed: str
@@ -36,7 +37,7 @@ _MONTH = _Field("month", "1 to 12, or jan to dec", "months", range(1, 13), MONTH
 _WEEKDAY = _Field("day of week", "0 to 7, or sun to sat", "days", range(7), WEEKDAYS)
 _FIELDS = (_MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY)
 
-#: ``H`` chooses only among the days that every month has.
+#: An ``H`` (hashed value) in the day-of-month field is chosen from these days, so that no month is skipped.
 _DAYS_IN_EVERY_MONTH = range(1, 29)
 
 _SHORTHANDS = {
@@ -56,17 +57,21 @@ _HASHED_TERM = re.compile(r"h(?:\((?P<first>\w+)-(?P<last>\w+)\))?(?:/(?P<step>0
 
 
 def normalize_crontab(typed: str, name: str | None) -> str:
-    """Return a line as five plain fields. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
+    """Return a crontab line as five fields without ``H`` or wrapping ranges. Raises InvalidSchedule.
+
+    Each ``H`` is replaced with a value derived from ``name``, the schedule's name.
+    """
     plain = []
-    for place, (field, text) in enumerate(zip(_FIELDS, _split_fields(typed), strict=True)):
+    for position, (field, text) in enumerate(zip(_FIELDS, _split_fields(typed), strict=True)):
         plain.append(",".join(_expand_term(term, field, name) for term in text.split(",")))
-        if not _has_occurrence(["*"] * place + [plain[place]] + ["*"] * (4 - place)):
+        if not _has_occurrence(["*"] * position + [plain[position]] + ["*"] * (4 - position)):
             raise InvalidSchedule(
                 f"The {field.name} in {typed!r} is {text!r}, and must be {field.allowed}. You can also write "
                 "*, a list (1,3), a range (1-5), a step (*/2), H or H(1-5)."
             )
-        # Earlier releases accepted an oversized step in the other fields, so there it only gets a warning.
-        if field in (_MINUTE, _HOUR) or plain[place] != text:
+        # Reject a step that is larger than its field, such as "*/90" for minutes. In a plain day, month or
+        # weekday field it only gets a warning (see ``rule_warnings``), because earlier releases accepted it.
+        if field in (_MINUTE, _HOUR) or plain[position] != text:
             for problem in _describe_oversized_step(text, field):
                 raise InvalidSchedule(" ".join(problem))
     if not _has_occurrence(plain):
@@ -85,7 +90,7 @@ def find_oversized_steps(fields: str) -> Iterator[tuple[str, str]]:
 
 
 def to_cronsim(fields: str) -> CronSim:
-    """Return a ``CronSim`` for plain fields."""
+    """Return the cronsim library's parsed form of five normalized crontab fields."""
     return CronSim(fields, datetime(2000, 1, 1))
 
 
@@ -97,7 +102,7 @@ def _has_occurrence(fields: list[str]) -> bool:
 
 
 def _describe_oversized_step(text: str, field: _Field) -> Iterator[tuple[str, str]]:
-    # "*/90" looks like every 90 minutes, and would mean every hour.
+    # A step larger than its field is misleading: "*/90" looks like every 90 minutes, but fires every hour.
     step, most = max(map(int, re.findall(r"/(\d+)", text)), default=1), len(field.values)
     if step > most:
         interval, typed = f"timedelta({field.unit}={step})", f"every {step} {field.unit}"
@@ -111,7 +116,10 @@ def _describe_oversized_step(text: str, field: _Field) -> Iterator[tuple[str, st
 
 
 def _split_fields(typed: str) -> list[str]:
-    """Return the five fields. cronsim would read the first of six as seconds."""
+    """Split a crontab line into exactly five fields. Raises InvalidSchedule.
+
+    A line with six fields is rejected, because cronsim would silently read the first field as seconds.
+    """
     if len(typed) > RULE_LENGTH:
         raise InvalidSchedule(f"A time may have {RULE_LENGTH} characters, got {len(typed):,}. Use ranges.")
     words = re.sub(r"\s*,\s*", ",", clean_input(typed)).split()
@@ -132,7 +140,8 @@ def _split_fields(typed: str) -> list[str]:
             f"A time needs 5 fields, and {typed!r} has {len(fields)}. "
             f"They are: {', '.join(field.name for field in _FIELDS)}. {advice}"
         )
-    fields[4] = re.sub(r"(?<!sun)(?<!0)-sun", "-7", fields[4])  # stored rows spell sat-sun as sat-7
+    # Write a range that ends on Sunday with 7 ("sat-sun" becomes "sat-7"), to match the rules already stored.
+    fields[4] = re.sub(r"(?<!sun)(?<!0)-sun", "-7", fields[4])
     return fields
 
 
@@ -171,7 +180,10 @@ def _reject_zone_or_command(typed: str, words: list[str]) -> None:
 
 
 def _expand_term(term: str, field: _Field, name: str | None) -> str:
-    """Expand ``H`` or a range that wraps. Return any other term unchanged, even an invalid one."""
+    """Rewrite a hashed term (``H``) or a wrapping range (``22-2``) in standard crontab syntax.
+
+    Any other term is returned unchanged, even an invalid one.
+    """
     if not (found := _HASHED_TERM.fullmatch(term) or _RANGE.fullmatch(term)):
         return term
     step, values = int(found["step"] or 1), list(_DAYS_IN_EVERY_MONTH if field is _DAY else field.values)
@@ -207,14 +219,17 @@ def _values_in_range(first: int, last: int, field: _Field) -> list[int]:
 
 
 def _hash_schedule_name(name: str | None, field: _Field) -> int:
-    """Return the hash that ``H`` is based on. Never change it: that would move every user's schedules."""
+    """Hash a schedule's name, to choose the value of an ``H`` in a crontab field.
+
+    Never change this hash: every user's schedules with an ``H`` would fire at different times.
+    """
     if name is None:
         raise InvalidSchedule("H stands for a value that follows from the schedule's name. Give name= too.")
     return int.from_bytes(sha256(f"{field.name}:{name}".encode(errors="replace")).digest()[:8])
 
 
 def _format_as_ranges(values: list[int], step: int, field: _Field) -> str:
-    """Return evenly spaced values as one range, or as two if they wrap."""
+    """Format evenly spaced values as one crontab range, or as two if they wrap around the field's end."""
     terms = []
     for run in (
         [each for each in values if each >= values[0]],

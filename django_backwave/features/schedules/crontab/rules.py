@@ -27,16 +27,16 @@ class IntervalRule(ScheduleRule):
         self._interval, self.zone = interval, UTC
         self.when = self.text = f"every {interval.total_seconds():.16g} s"
 
-    def after(self, instant: datetime) -> datetime:
-        """Return the next multiple."""
-        return instant - (instant - _EPOCH) % self._interval + self._interval
+    def after(self, timestamp: datetime) -> datetime:
+        """Return the first multiple of the interval that is after a timestamp."""
+        return timestamp - (timestamp - _EPOCH) % self._interval + self._interval
 
-    def before(self, instant: datetime) -> datetime:
-        """Return the previous multiple."""
-        return self.after(instant - MICROSECOND) - self._interval
+    def before(self, timestamp: datetime) -> datetime:
+        """Return the last multiple of the interval that is before a timestamp."""
+        return self.after(timestamp - MICROSECOND) - self._interval
 
     def explain(self) -> str:
-        """Return the interval in the largest unit that divides it."""
+        """Describe the interval in English, in the largest unit that divides it, such as "Every 2 hours"."""
         seconds = self._interval.total_seconds()
         unit = next((unit for unit in UNIT_SECONDS if not seconds % UNIT_SECONDS[unit]), "second")
         return (
@@ -47,32 +47,33 @@ class IntervalRule(ScheduleRule):
 
 
 class CronRule(ScheduleRule):
-    """Five crontab fields in a time zone."""
+    """A rule that fires at the times which five crontab fields match in a given time zone."""
 
     def __init__(self, fields: str, zone: ZoneInfo) -> None:
         self.when, self.zone, self.text = fields, zone, f"{fields} {zone.key}"
         self._all_hours = len(to_cronsim(fields).hours) == 24
 
-    def after(self, instant: datetime) -> datetime:
+    def after(self, timestamp: datetime) -> datetime:
         """Return the next occurrence."""
-        # Near a clock change, a later wall-clock time can be an earlier moment, so search a little further.
-        walls, found = CronSim(self.when, min(self._possible_wall_times(instant))), list[datetime]()
+        # Around a daylight saving change, a later wall-clock time can be earlier in UTC. So keep searching
+        # after the first match, until no later wall-clock time can come before that match.
+        wall_times, found = CronSim(self.when, min(self._possible_wall_times(timestamp))), list[datetime]()
         while True:
-            wall = next(walls)
-            found += [each for each in self._wall_time_to_utc(wall) if each > instant]
-            if found and wall >= max(self._possible_wall_times(min(found))):
+            wall_time = next(wall_times)
+            found += [each for each in self._wall_time_to_utc(wall_time) if each > timestamp]
+            if found and wall_time >= max(self._possible_wall_times(min(found))):
                 return min(found)
 
-    def before(self, instant: datetime) -> datetime:
+    def before(self, timestamp: datetime) -> datetime:
         """Return the previous occurrence."""
-        walls, found = (
-            CronSim(self.when, max(self._possible_wall_times(instant)), reverse=True),
+        wall_times, found = (
+            CronSim(self.when, max(self._possible_wall_times(timestamp)), reverse=True),
             list[datetime](),
         )
         while True:
-            wall = next(walls)
-            found += [each for each in self._wall_time_to_utc(wall) if each < instant]
-            if found and wall <= min(self._possible_wall_times(max(found))):
+            wall_time = next(wall_times)
+            found += [each for each in self._wall_time_to_utc(wall_time) if each < timestamp]
+            if found and wall_time <= min(self._possible_wall_times(max(found))):
                 return max(found)
 
     def explain(self) -> str:
@@ -80,29 +81,35 @@ class CronRule(ScheduleRule):
         return describe_crontab(to_cronsim(self.when))
 
     def to_local_time(self, occurrence: datetime) -> datetime:
-        """Return an occurrence in local time. A time that the clocks skipped is shown as the rule has it."""
+        """Convert an occurrence to the rule's time zone.
+
+        If daylight saving skipped the time that the rule names, such as 02:30, return that time anyway.
+        """
         local, unmoved = occurrence.astimezone(self.zone), self._possible_wall_times(occurrence)[0]
-        wall = local.replace(tzinfo=None)
-        skipped = unmoved < wall and occurrence in self._wall_time_to_utc(unmoved)
-        if skipped and self._matches_wall_time(unmoved) and not self._matches_wall_time(wall):
+        wall_time = local.replace(tzinfo=None)
+        skipped = unmoved < wall_time and occurrence in self._wall_time_to_utc(unmoved)
+        if skipped and self._matches_wall_time(unmoved) and not self._matches_wall_time(wall_time):
             return unmoved.replace(tzinfo=self.zone)
         return local
 
-    def _matches_wall_time(self, wall: datetime) -> bool:
-        return next(CronSim(self.when, wall - MICROSECOND)) == wall
+    def _matches_wall_time(self, wall_time: datetime) -> bool:
+        return next(CronSim(self.when, wall_time - MICROSECOND)) == wall_time
 
-    def _possible_wall_times(self, instant: datetime) -> list[datetime]:
-        """Return a timestamp's wall-clock time under each UTC offset that the zone has within a day of it."""
+    def _possible_wall_times(self, timestamp: datetime) -> list[datetime]:
+        """Return a timestamp's wall-clock time under the UTC offsets of yesterday, today and tomorrow.
+
+        The three results differ only around a daylight saving change.
+        """
         days = (-_DAY, timedelta(), _DAY)
-        return [(instant + day).astimezone(self.zone).replace(tzinfo=None, fold=0) - day for day in days]
+        return [(timestamp + day).astimezone(self.zone).replace(tzinfo=None, fold=0) - day for day in days]
 
-    def _wall_time_to_utc(self, wall: datetime) -> tuple[datetime, ...]:
+    def _wall_time_to_utc(self, wall_time: datetime) -> tuple[datetime, ...]:
         """Return the occurrences, in UTC, for a matching wall-clock time.
 
         A time that occurs twice counts only the first time. A time that the clocks skip is postponed by the
         length of the gap. A rule that matches all 24 hours follows elapsed time instead.
         """
-        first, second = (wall.replace(tzinfo=self.zone, fold=fold).astimezone(UTC) for fold in (0, 1))
+        first, second = (wall_time.replace(tzinfo=self.zone, fold=fold).astimezone(UTC) for fold in (0, 1))
         if not self._all_hours:
             return (first,)
         return () if second < first else (first, second)

@@ -1,4 +1,7 @@
-"""Finds a time zone by name. Errors suggest no similar name, because that zone could be anywhere."""
+"""Finds a time zone by name.
+
+The error for an unknown name suggests no similar name, because that zone might be on another continent.
+"""
 
 from contextlib import suppress
 from functools import cache

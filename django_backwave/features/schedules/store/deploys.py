@@ -27,7 +27,7 @@ def overdue_declared_ids(*, using: str) -> list[str]:
 
 
 def workers_ran_recently(*, using: str) -> bool:
-    """Whether the tally shows work between 11 and 50 minutes ago. If so, no long outage has just ended."""
+    """Whether workers ended any attempt 11 to 50 minutes ago, which shows that there was no long outage."""
     minute = minute_of(clock.read(using))
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.MINUTE))
     return rows.filter(minute__range=(minute - 50, minute - 11)).exists()
@@ -38,41 +38,45 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
     with write_transaction(using):
         at = clock.read(using)
         rows = schedules.by_ids(ids, using=using).filter(next_at__lt=at - RETIRED_AFTER)
-        mine = list(skip_locked(rows, using=using).values_list("pk", flat=True))
-        schedules.by_ids(mine, using=using).update(retired_at=at)
-    return mine
+        locked = list(skip_locked(rows, using=using).values_list("pk", flat=True))
+        schedules.by_ids(locked, using=using).update(retired_at=at)
+    return locked
 
 
 def find_predecessor(
-    own: ScheduleRow | None, former_ids: Collection[str], *, using: str
+    current: ScheduleRow | None, former_ids: Collection[str], *, using: str
 ) -> ScheduleRow | None:
-    """Return the row under which a schedule last ran, if that is not its own row.
+    """Return the row under which a renamed schedule last ran; None if it last ran under its current name.
 
-    This is the row of a former name or, after a rollback of the deploy, the row that had replaced its own.
+    This is the row of a former name. After a rolled-back deploy, it is the row of the newer name instead.
     """
-    if own and own.has_moved:
-        later, seen = own, {own.id}
+    if current and current.has_moved:
+        later, seen = current, {current.id}
         while later.has_moved and later.moved_to and later.moved_to not in seen:
             seen.add(later.moved_to)
             later = next(iter(schedules.read_rows(schedules.by_ids([later.moved_to], using=using))), later)
         if not later.has_moved:
             return later
     rows = schedules.read_rows(schedules.by_ids(former_ids, using=using))
-    left = [row for row in rows if own is None or not row.is_retired]
+    left = [row for row in rows if current is None or not row.is_retired]
     return max(left, key=lambda row: (not row.has_moved, row.done_until), default=None)
 
 
 def take_over_from_predecessor(former: ScheduleRow, schedule_id: str, at: datetime, *, using: str) -> bool:
-    """Continue a schedule from its predecessor's row, and retire that row. Return whether that worked.
+    """Continue a renamed schedule from its former row, and retire that row. Return whether that worked.
 
-    The retired row names the new one, so that after a rollback the old code can take over again.
+    The retired row's ``moved_to`` points to the new row, so that the old code can find it after a rollback.
     """
     with write_transaction(using), limit_lock_wait(schedules.LOCK_WAIT_SECONDS, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)
         rows = {row.id: row for row in schedules.read_rows(skip_locked(both, using=using))}
         if rows.get(former.id) != former or len(rows) < both.count():
             return False
-        heir = inherit_from_former_row(former, rows.get(schedule_id))._replace(id=schedule_id, moved_to=None)
+        successor = inherit_from_former_row(former, rows.get(schedule_id))._replace(
+            id=schedule_id, moved_to=None
+        )
         retired_at = max(at, former.last_change)
-        schedules.overwrite([heir, former._replace(retired_at=retired_at, moved_to=schedule_id)], using=using)
+        schedules.overwrite(
+            [successor, former._replace(retired_at=retired_at, moved_to=schedule_id)], using=using
+        )
     return True

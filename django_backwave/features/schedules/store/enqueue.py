@@ -48,35 +48,39 @@ class OccurrenceResult(NamedTuple):
 
 
 def read_rows(schedules: QuerySet[Schedule]) -> list[ScheduleRow]:
-    """Read rows with their datetimes in UTC: local times compare wrongly when the clocks go back."""
+    """Read schedules' rows, with datetimes converted to UTC.
+
+    Local times would compare wrongly during the repeated hour at the end of daylight saving time.
+    """
     rows = (
         ScheduleRow._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
         for values in schedules.values_list(*ScheduleRow._fields)
     )
-    # MySQL takes any small number for a boolean, and Django would refuse to write that back.
+    # Convert ``overlap`` to a bool: MySQL can hold any small integer there, which Django refuses to save.
     return [row._replace(overlap=bool(row.overlap)) for row in rows]
 
 
 def by_ids(ids: Iterable[str], *, using: str) -> QuerySet[Schedule]:
-    """Return these schedules, in the order in which they are locked."""
+    """Return the schedules with these ids, ordered by id so that all callers lock them in the same order."""
     return Schedule.objects.using(using).readable().filter(pk__in=list(ids)).order_by("pk")
 
 
 def served_schedules(
     ids: Collection[str], job_names: Collection[str], *, without: Collection[str], using: str
 ) -> QuerySet[Schedule]:
-    """Return the schedules with these ids or stored job names, in the order in which they come due."""
+    """Return the schedules matching ``ids`` or ``job_names``, except ``without``, the earliest due first."""
     rows = Schedule.objects.using(using).readable().filter(Q(pk__in=ids) | Q(job_name__in=job_names))
     return rows.exclude(pk__in=without).order_by(timestamp_order("next_at"))
 
 
 def earliest_due_time(schedules: QuerySet[Schedule]) -> tuple[datetime, datetime] | None:
-    """Return the earliest ``next_at``, and the database's time. This is an idle scheduler's only query."""
+    """Return the earliest ``next_at`` of these schedules and the database's current time, in one query."""
     now = clock.statement_time(schedules.db)
-    is_known = isinstance(now, Value)  # don't select a fixed time: MySQL would return it as a string
+    # If the time is a constant, leave it out of the SELECT, because MySQL would return it as a string.
+    is_known = isinstance(now, Value)
     columns = ["next_at"] if is_known else ["next_at", now]
-    for next_at, *asked in schedules.values_list(*columns)[:1]:
-        return to_utc(next_at), to_utc(asked[0]) if asked else clock.read(schedules.db)
+    for next_at, *selected_time in schedules.values_list(*columns)[:1]:
+        return to_utc(next_at), to_utc(selected_time[0]) if selected_time else clock.read(schedules.db)
     return None
 
 
@@ -88,12 +92,12 @@ def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[s
 def insert(rows: Iterable[ScheduleRow], *, using: str) -> None:
     """Insert rows, except those that another transaction has just inserted."""
     new = {row.id: row for row in sorted(rows)}
-    # Leave out rows that exist. The caller can't see an unreadable one, and the upsert would fail when it
-    # reads that row's columns back.
+    # Skip the ids that already have a row. The caller may have missed such a row because it is unreadable,
+    # and the upsert would then fail when it reads that row's columns back.
     for id in Schedule.objects.using(using).filter(pk__in=new).values_list("pk", flat=True):
         del new[id]
-    # This upsert only overwrites ``error``. It stands in for INSERT IGNORE, whose shared locks would deadlock
-    # on MySQL.
+    # Use an upsert that changes only ``error`` in place of INSERT IGNORE, whose shared locks would cause
+    # deadlocks on MySQL.
     upsert(Schedule, [Schedule(**row._asdict()) for row in new.values()], ["error"], using=using)
 
 
@@ -102,87 +106,91 @@ def overwrite(rows: Iterable[ScheduleRow], *, using: str) -> None:
     upsert(Schedule, [Schedule(**row._asdict()) for row in rows], ScheduleRow._fields[1:], using=using)
 
 
-def apply_updates(moves: Sequence[ScheduleUpdate], *, using: str) -> dict[str, list[OccurrenceResult]]:
+def apply_updates(updates: Sequence[ScheduleUpdate], *, using: str) -> dict[str, list[OccurrenceResult]]:
     """Commit the updates together with their jobs. Return the results of the applied ones, by schedule id.
 
-    This is the fence of schedules: an update is applied only if its row is still exactly as it was read. An
-    update is also skipped if another transaction has locked its row, key or sequence.
+    An update is applied only if its row is still exactly as it was read, so two workers can't enqueue the
+    same occurrence. An update is also skipped if another transaction has locked its row, key or sequence.
     """
     with write_transaction(using), limit_lock_wait(LOCK_WAIT_SECONDS, using):
-        rows = read_rows(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
+        rows = read_rows(skip_locked(by_ids((move.before.id for move in updates), using=using), using=using))
         # Also accept an update whose jobs took so long to build that the row was marked as failing meanwhile.
         mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}
-        moves = [
+        updates = [
             move
-            for move in moves
+            for move in updates
             if move.before in mine or (move.jobs and move.before.without_failure() in mine)
         ]
-        jobs = [job for move in moves for job in move.jobs.values()]
+        jobs = [job for move in updates for job in move.jobs.values()]
         held = sequences.find_locked_by_others(jobs, using=using) | key_locks.find_locked_by_others(
             jobs, using=using
         )
-        moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
-        landed = iter(enqueue_jobs([job for move in moves for job in move.jobs.values()], using=using))
+        updates = [move for move in updates if held.isdisjoint(job.id for job in move.jobs.values())]
+        results = iter(enqueue_jobs([job for move in updates for job in move.jobs.values()], using=using))
         failpoint("schedule: jobs written")
-        made = {
+        applied = {
             move.before.id: [
-                OccurrenceResult(move.before.id, *each, next(landed)) for each in move.jobs.items()
+                OccurrenceResult(move.before.id, *each, next(results)) for each in move.jobs.items()
             ]
-            for move in moves
+            for move in updates
         }
-        overwrite((_with_last_job_id(move.after, made[move.before.id]) for move in moves), using=using)
-    return made
+        overwrite((_with_last_job_id(move.after, applied[move.before.id]) for move in updates), using=using)
+    return applied
 
 
-def _with_last_job_id(row: ScheduleRow, dealt: Sequence[OccurrenceResult]) -> ScheduleRow:
-    return row._replace(job_id=dealt[-1].enqueue_result.job_id) if dealt else row
+def _with_last_job_id(row: ScheduleRow, results: Sequence[OccurrenceResult]) -> ScheduleRow:
+    return row._replace(job_id=results[-1].enqueue_result.job_id) if results else row
 
 
 def enqueue_jobs(jobs: Sequence[NewJob], *, using: str) -> list[EnqueueResult]:
-    """Enqueue jobs in the open transaction. A key that refuses its job does not affect the others."""
+    """Enqueue jobs in the open transaction. If one job's key is taken, the others are still enqueued."""
     if not jobs:
         return []
     at = clock.read(using)
-    left = _blockers_in_other_queues(jobs, using)
+    blocked = _blockers_in_other_queues(jobs, using)
     plain, keyed = (
         [job for job in jobs if not job.intent],
-        [job for job in jobs if job.intent and job.id not in left],
+        [job for job in jobs if job.intent and job.id not in blocked],
     )
     enqueue.write_jobs(plain, at, wakes=True, using=using)
     by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
     _make_blockers_due(by_key, at, using)
     rest = iter(by_key)
     return [
-        left.get(job.id)
+        blocked.get(job.id)
         or (next(rest) if job.intent else EnqueueResult(Admission.NEW, job.id, None, job.name, at))
         for job in jobs
     ]
 
 
 def _blockers_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, EnqueueResult]:
-    """Return the unfinished job of each schedule that a deploy has given another queue.
+    """Find the new jobs whose schedule still has an unfinished job in another queue, as after a deploy.
 
-    A key holds only within one queue, so it would not keep the old job and the new one from overlapping.
+    Map each such job's id to a result that names the unfinished job. This check is needed because a key is
+    unique only within one queue, so the key alone would let the old job and the new one overlap.
     """
-    own = {job.key: job for job in jobs if job.key and job.key.startswith(overlap_key(""))}
-    rows = Job.objects.using(using).filter(key__in=own, state__in=UNFINISHED)
+    by_key = {job.key: job for job in jobs if job.key and job.key.startswith(overlap_key(""))}
+    rows = Job.objects.using(using).filter(key__in=by_key, state__in=UNFINISHED)
     found = rows.only("key", "queue", "generation", "name", "enqueued_at").readable()
     return {
-        own[old.key].id: EnqueueResult(
+        by_key[old.key].id: EnqueueResult(
             Admission.RETURN, old.pk, old.generation, old.name, to_utc(old.enqueued_at)
         )
         for old in found
-        if old.key in own and old.queue != own[old.key].queue
+        if old.key in by_key and old.queue != by_key[old.key].queue
     }
 
 
-def _make_blockers_due(landed: Sequence[EnqueueResult], at: datetime, using: str) -> None:
-    """Make blocking jobs due now if they wait for a retry, or were enqueued while the clock was ahead."""
-    met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
+def _make_blockers_due(results: Sequence[EnqueueResult], at: datetime, using: str) -> None:
+    """Make the unfinished jobs that blocked these enqueues due now, so that they run for this occurrence.
+
+    This applies to jobs that wait for a retry, or were enqueued while the clock was set too far ahead.
+    """
+    blocker_ids = [each.job_id for each in results if each.admission not in (Admission.NEW, Admission.TAKEN)]
     jobs = Job.objects.using(using)
     later = jobs.filter(Q(failures__gt=0) | Q(enqueued_at__gt=at), state=JobState.READY.value, due_at__gt=at)
     queues = dict(
-        skip_locked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue")
+        skip_locked(later.filter(pk__in=blocker_ids).order_by("pk"), using=using).values_list("pk", "queue")
     )
     # Leave snoozed jobs alone, even after earlier failures: their handlers have chosen when to run.
     last = Attempt.objects.filter(job_id=OuterRef("pk")).order_by("-number").values("outcome")[:1]
@@ -196,11 +204,11 @@ def _make_blockers_due(landed: Sequence[EnqueueResult], at: datetime, using: str
 
 
 def reset_after_clock_jump(at: datetime, *, using: str) -> int:
-    """Reset to now the schedules that a wrong clock has left far in the future. Return their number."""
-    # On SQLite even an empty UPDATE waits for the write lock.
+    """Restart at the current time the schedules that a wrong clock left in the future. Return their count."""
+    # Check with a SELECT first: on SQLite, even an UPDATE that matches no row waits for the write lock.
     if not _schedules_ahead_of_clock(at, using).exists():
         return 0
-    at = clock.read(using)  # again, because this process may have been frozen for days
+    at = clock.read(using)  # read the time again: this process may have been suspended since ``at`` was read
     return _schedules_ahead_of_clock(at, using).update(
         rewound_from=F("done_until"), done_until=at, since=at, next_at=at
     )

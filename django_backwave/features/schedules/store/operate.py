@@ -16,7 +16,7 @@ from django_backwave.store.database.locking import lock_rows, write_transaction
 from django_backwave.store.enqueue.enqueue import refuse_foreign_transaction
 from django_backwave.store.enqueue.unique.result import EnqueueResult
 
-#: A function that gets the locked row, or None for a new schedule, and raises to refuse the change.
+#: A check that runs before a change. It gets the locked row (None for a new schedule), and raises to refuse.
 type Guard = Callable[[ScheduleRow | None], None]
 
 #: The columns that define a stored schedule.
@@ -24,7 +24,10 @@ _DEFINITION_COLUMNS = ("rule", "job_name", "call", "overlap", "catch_up")
 
 
 def put(new: ScheduleRow, *, guard: Guard | None = None, actor: str, using: str) -> bool:
-    """Store a definition, and return whether anything changed. An unchanged one takes no lock."""
+    """Create or update a stored schedule, and return whether anything changed.
+
+    If the definition is unchanged and there is no ``guard``, no lock is taken.
+    """
     refuse_foreign_transaction(using)
     definition = {column: getattr(new, column) for column in _DEFINITION_COLUMNS}
     found = schedules.read_rows(schedules.by_ids([new.id], using=using))
@@ -60,11 +63,11 @@ def remove(schedule_id: str, *, actor: str, using: str) -> bool:
 
 
 def override(
-    seen: ScheduleRow, rule: ScheduleRule | None, *, guard: Guard | None = None, actor: str, using: str
+    read_row: ScheduleRow, rule: ScheduleRule | None, *, guard: Guard | None = None, actor: str, using: str
 ) -> bool:
-    """Set an operator's rule, or remove it with None. Return whether anything changed."""
+    """Override a schedule's rule, or remove the override if ``rule`` is None. Return whether it changed."""
     with write_transaction(using):
-        row, at, text = _lock_row(seen, using), clock.read(using), rule.text if rule else None
+        row, at, text = _lock_row(read_row, using), clock.read(using), rule.text if rule else None
         if guard:
             guard(row)
         if row.override == text:
@@ -83,10 +86,10 @@ def override(
     return True
 
 
-def set_paused(seen: ScheduleRow, paused: bool, *, actor: str, using: str) -> bool:
+def set_paused(read_row: ScheduleRow, paused: bool, *, actor: str, using: str) -> bool:
     """Pause or resume a schedule, and return whether anything changed."""
     with write_transaction(using):
-        row, at = _lock_row(seen, using), clock.read(using)
+        row, at = _lock_row(read_row, using), clock.read(using)
         if bool(row.paused_at) == paused:
             return False
         if paused:
@@ -98,27 +101,32 @@ def set_paused(seen: ScheduleRow, paused: bool, *, actor: str, using: str) -> bo
     return True
 
 
-def run_now(seen: ScheduleRow, job: NewJob, *, actor: str, using: str) -> EnqueueResult:
+def run_now(read_row: ScheduleRow, job: NewJob, *, actor: str, using: str) -> EnqueueResult:
     """Enqueue a schedule's job now, without changing its regular times."""
     refuse_foreign_transaction(using)
     with write_transaction(using):
-        row = _lock_row(seen, using)
-        [landed] = schedules.enqueue_jobs([job], using=using)
-        schedules.overwrite([row._replace(job_id=landed.job_id)], using=using)
-        result = "enqueued" if landed.job_id == job.id else "job exists"
-        _record_action(row.id, "run_now", result, str(landed.job_id), actor=actor, using=using)
-    return landed
+        row = _lock_row(read_row, using)
+        [enqueued] = schedules.enqueue_jobs([job], using=using)
+        schedules.overwrite([row._replace(job_id=enqueued.job_id)], using=using)
+        result = "enqueued" if enqueued.job_id == job.id else "job exists"
+        _record_action(row.id, "run_now", result, str(enqueued.job_id), actor=actor, using=using)
+    return enqueued
 
 
-def _lock_row(seen: ScheduleRow, using: str) -> ScheduleRow:
-    """Lock a row and read it again. A new schedule is inserted first; a removed one is not recreated."""
-    rows = lock_rows(schedules.by_ids([seen.id], using=using), using=using)
+def _lock_row(read_row: ScheduleRow, using: str) -> ScheduleRow:
+    """Lock a schedule's row, and return its current values.
+
+    A schedule that has no row yet is inserted first. Raises ScheduleNotFound if it has been removed.
+    """
+    rows = lock_rows(schedules.by_ids([read_row.id], using=using), using=using)
     found = schedules.read_rows(rows)
-    if not found and seen.changed_at is None:
-        schedules.insert([seen], using=using)
+    if not found and read_row.changed_at is None:
+        schedules.insert([read_row], using=using)
         found = schedules.read_rows(rows)
     if not found:
-        raise ScheduleNotFound(f"The schedule {seen.name!r} has just been removed, or its row is unreadable.")
+        raise ScheduleNotFound(
+            f"The schedule {read_row.name!r} has just been removed, or its row is unreadable."
+        )
     return found[0]
 
 

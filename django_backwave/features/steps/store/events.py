@@ -1,11 +1,11 @@
-"""Events, and the waking of jobs that wait for one (G19).
+"""Stores the events that are sent to jobs, and wakes the jobs that wait for them (G19).
 
-A sender only inserts a row, so its transaction blocks no worker. An event stays ``fresh`` until
-``wake_waiting_jobs`` has seen it while the job's row was locked and the job was not running. By then either
-the job was woken, or its next attempt will find the event.
+A sender only inserts a row, so its transaction blocks no worker. The row's ``fresh`` flag stays set until
+``wake_waiting_jobs`` has seen the event while the job's row was locked and the job was not running. By then
+either the job was woken, or its next attempt will find the event.
 
-The sender tries to wake the job after its commit, and so does a worker that settles a waiting job. Both only
-save time: the sweep alone would be enough.
+The workers' sweep wakes the jobs of all fresh events. To wake a job sooner, the sender also tries after its
+commit, and so does the worker that records that the job waits.
 """
 
 from collections import defaultdict
@@ -48,20 +48,21 @@ def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | Non
 
 
 def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
-    # After an error, the sweep will wake the job.
+    # Ignore database errors: the event is already committed, and a worker's sweep will wake the job.
     with suppress(DatabaseError, InterfaceError), closing_lost_connection(using):
         wake_waiting_jobs([job_id], using=using, now=now)
 
 
-def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, using: str) -> bool:
-    """Whether an unfinished job is past its wait for an event, or already has an answer to that wait.
+def is_late(job_id: UUID, name: str, competing: Callable[[set[str]], set[str]], *, using: str) -> bool:
+    """Whether an event comes too late: the job's wait for it is over, or another event will end that wait.
 
-    If the job is in that wait, the wait can't time out until the open transaction ends. ``rivals`` filters a
-    set of event names down to those that may answer the same wait.
+    This locks the job's current wait, so that it can't time out before the caller's transaction ends.
+    ``competing`` filters a set of event names down to those that may end the same wait.
     """
     steps.serialize_senders(job_id, using=using)
     steps.lock_waits(job_id, using=using)
-    # Read the events first. An event that is received in between then shows up in its step.
+    # Read the pending events before the steps. If the job receives an event between the two reads, that event
+    # then appears in the steps, and is not missed.
     sent = set(pending_events(job_id, using).values_list("name", flat=True))
     found = [
         steps.to_step_record(each) for each in steps.step_marks([job_id], using).defer("result").readable()
@@ -70,7 +71,7 @@ def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, 
     if waits := [each for each in receives if each.may_await(name)]:
         return all(each.done or any(map(each.may_await, sent)) for each in waits)
     early = sent.difference(*(each.events for each in receives))
-    return bool(rivals(early)) or any(each.error or each.detail.get("after_error") for each in found)
+    return bool(competing(early)) or any(each.error or each.detail.get("after_error") for each in found)
 
 
 def oldest_event(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
@@ -98,7 +99,7 @@ def awaited_events(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, 
 
 
 def wake_waiting_jobs(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> bool:
-    """Make due each job that waits for one of its fresh events. Return whether any job was woken."""
+    """Make these jobs due now if they wait for an event that has newly arrived. Return whether any was."""
     if not job_ids:
         return False
     with write_transaction(using):
@@ -120,22 +121,23 @@ def wake_waiting_jobs(job_ids: Collection[UUID], *, using: str, now: datetime | 
 
 
 def sweep_queries(at: Expression, using: str) -> list[QuerySet[Any]]:
-    """Return the query for the events that an ``EventSweeper`` has to process."""
+    """Return a query for the events whose jobs may need waking. The sweep is skipped if it finds no row."""
     return [_fresh_events(using).order_by("pk")]
 
 
 def _fresh_events(using: str) -> Readable[Event]:
-    return Event.objects.using(using).filter(fresh__in=[True])  # ``fresh=True`` would not use the index
+    # Filter with ``__in``, because the SQL for ``fresh=True`` would not use the index on that column.
+    return Event.objects.using(using).filter(fresh__in=[True])
 
 
 class EventSweeper:
-    """Pages through the fresh events for one worker, and remembers its position between sweeps."""
+    """Goes through newly sent events in batches and wakes their jobs. Each sweep continues after the last."""
 
     def __init__(self) -> None:
         self._fresh = Pager(queries.BATCH_SIZE)
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
-        """Wake the jobs of one batch of fresh events. Return whether any woke, and whether more remain."""
+        """Wake the jobs of one batch of new events. Return whether any job woke, and whether more remain."""
         found = self._fresh.next(_fresh_events(using).only("job_id").readable(), "job_id")
         states = queries.states_by_id(set(found.values()), using)
         for event_id, job_id in found.items():
@@ -153,6 +155,6 @@ def orphaned_events(using: str) -> Readable[Event]:
 def prune(*, using: str) -> int:
     """Delete the events without a job, and return how many."""
     ids = list(orphaned_events(using).values_list("pk", flat=True))
-    for event_id in ids:  # one by one, or MySQL may scan the table and wait for a sender's lock
+    for event_id in ids:  # delete one by one, or MySQL may scan the table and wait for a sender's lock
         remove(event_id, using=using)
     return len(ids)

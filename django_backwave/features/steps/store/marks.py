@@ -23,12 +23,12 @@ from django_backwave.store.running import marks
 
 
 def step_marks(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
-    """Return the marks of these jobs that are steps."""
+    """Return these jobs' marks that record steps, leaving out those of ``context.once()``."""
     return Mark.objects.using(using).filter(job_id__in=job_ids, kind__isnull=False)
 
 
 def order_by_last_write(steps: Readable[Mark]) -> Readable[Mark]:
-    """Order steps by when they were last written. An open step is the last of its attempt."""
+    """Order steps by when they were last written: by attempt, with each attempt's unfinished step last."""
     return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
 
 
@@ -44,9 +44,9 @@ def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
 
 
 def to_step_record(mark: Mark) -> StepRecord:
-    """Return the step in a mark, without its result.
+    """Convert a ``Mark`` row to a ``StepRecord``, leaving out the step's result.
 
-    A ``detail`` that was corrupted by a manual edit is dropped, so that one row breaks no page and no sweep.
+    If the ``detail`` column holds invalid JSON, it is ignored, so that one bad row breaks no page or sweep.
     """
     columns = mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until
     with suppress(ValueError, TypeError, RecursionError):
@@ -94,8 +94,8 @@ def reset_attempts(
 ) -> None:
     """Reset the failures of a job that has made progress, and set its ``max_attempts``.
 
-    This also removes the job's expiry. The job may have been given one before its handler had steps, and
-    must not be cancelled during a wait.
+    This also clears the job's expiry time, so that it is not cancelled while a step waits. A job can have an
+    expiry time if it was enqueued before its handler had steps.
     """
     with force_primary_key(using):
         fence.held_leases([key.job_id], key.attempt, worker, using=using, now=now).update(
@@ -104,42 +104,42 @@ def reset_attempts(
 
 
 def open_receive_marks(job_ids: Collection[UUID], using: str) -> list[Mark]:
-    """Return the marks of the receives that have not ended."""
+    """Return the marks of these jobs' ``receive()`` steps that are still waiting for an event."""
     return list(step_marks(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
 
 
 def serialize_senders(job_id: UUID, *, using: str) -> None:
     """Take a lock per job that serializes the senders of events until their transactions end.
 
-    Before its wait, a job has no row to lock except its own, which its worker needs. So this inserts a mark
-    and deletes it again: the unique index blocks the same insert until the transaction ends. The mark belongs
-    to no job, so that MySQL locks no gap into which a worker inserts.
+    Locking the job's row would block its worker, and there may be no other row to lock. So this inserts a
+    dummy mark and deletes it again: the unique index blocks the same insert until the transaction ends. The
+    mark has an unused job id, so that MySQL's gap locks don't block a worker's inserts.
     """
-    turn = Mark(job_id=UNUSED_ID, name=str(job_id), attempt=0, begun_at=clock.current_time(using, None))
+    dummy = Mark(job_id=UNUSED_ID, name=str(job_id), attempt=0, begun_at=clock.current_time(using, None))
     has_target = connections[using].features.supports_update_conflicts_with_target
     rows = Mark.objects.using(using)
     # An upsert, because with a plain insert two waiting senders would deadlock on MySQL.
     rows.bulk_create(
-        [turn],
+        [dummy],
         update_conflicts=True,
         update_fields=["attempt"],
         unique_fields=["job", "name"] if has_target else None,
     )
-    rows.filter(pk=turn.pk or rows.get(job_id=UNUSED_ID, name=turn.name).pk).delete()
+    rows.filter(pk=dummy.pk or rows.get(job_id=UNUSED_ID, name=dummy.name).pk).delete()
 
 
 def lock_waits(job_id: UUID, *, using: str) -> None:
-    """Lock a job's open receives, so that none can time out while a sender's transaction relies on it."""
+    """Lock a job's waiting ``receive()`` steps, so that none can time out during the caller's transaction."""
     if ids := [mark.pk for mark in open_receive_marks([job_id], using)]:
         rows = Mark.objects.using(using).filter(pk__in=ids).order_by("pk")
         list(lock_rows(rows, using=using).values_list("pk"))
 
 
-# Called by operations, which have already locked the jobs.
+# The functions below are called by requeue and reschedule, which have already locked the jobs.
 
 
 def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let each job retry its last step, if that failed. A failure that was followed by another step stays."""
+    """Reset each job's last step if it failed, so that it runs again. Earlier failed steps stay failed."""
     failed = set(step_marks(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
     last = dict(order_by_last_write(step_marks(failed, using)).values_list("job_id", "pk"))
     again = Mark.objects.using(using).filter(pk__in=last.values(), error__isnull=False)
