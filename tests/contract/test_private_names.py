@@ -106,7 +106,7 @@ def test_djangos_instances_still_have_the_names(make, names, purpose):
 
 def test_every_foreign_private_attribute_is_listed():
     used, ours = {}, set(DOCUMENTED)
-    for file in set(PACKAGE.rglob("*.py")) - {PACKAGE / "contrib" / "celery" / "private.py"}:
+    for file in set(PACKAGE.rglob("*.py")) - {PACKAGE / "contrib" / "celery" / "private_api.py"}:
         for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
             match node:
                 case ast.Attribute(attr=name, ctx=ast.Load()):

@@ -73,7 +73,9 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
 
 def test_every_log_line_has_its_entry() -> None:
     actions = (
-        in_code(r'"action=(\w+)') | in_code(r'Doubt\(\s*"(\w+)"', "operations/*.py") | {IMPOSSIBLE_TENANT}
+        in_code(r'"action=(\w+)')
+        | in_code(r'OverrideNotice\(\s*"(\w+)"', "operations/*.py")
+        | {IMPOSSIBLE_TENANT}
     )
 
     assert entries("Log lines") == sorted(f"action={action}" for action in actions)
@@ -86,6 +88,6 @@ def test_every_note_of_a_log_line_is_explained() -> None:
 
 
 def test_every_likely_mistake_has_its_entry() -> None:
-    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_object)\(\s*"(\w+)"')
+    kinds = in_code(r'\b(?:mistakes\.warn|mistakes\.log|_warn_or_refuse)\(\s*"(\w+)"')
 
     assert entries("Likely mistakes") == sorted(f"kind={kind}" for kind in kinds)

@@ -50,7 +50,7 @@ def test_old_and_future_rows_go_and_the_totals_stay():
 
 @pytest.mark.parametrize("field", ["name", "queue", "error"])
 def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, monkeypatch):
-    monkeypatch.setattr(core, f"MOST_{field.upper()}S", 2)
+    monkeypatch.setattr(core, f"MAX_{field.upper()}S", 2)
     for word in "aAcda":
         counted(1, ago=1, **{field: word})
         tally.roll_up(using="default")

@@ -227,7 +227,9 @@ SABOTAGES = [
         "settle does without the fence",
         ("provenance",),
         _replaced(
-            portable, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.find_still_held)
+            portable,
+            "fence",
+            SimpleNamespace(held_leases=_held_by_anybody, find_still_held=fence.find_still_held),
         ),
         ("sqlite",),
         first=(6, 0),

@@ -84,8 +84,8 @@ class StandIn:
     def _nothing(self, *_):
         return None
 
-    ask_to_end = kill
-    close = write_stop = read_progress = _nothing
+    request_exit = kill
+    close = write_stop_switch = read_progress = _nothing
 
 
 @pytest.fixture
