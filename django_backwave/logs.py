@@ -21,7 +21,7 @@ _PLACEHOLDER_WITH_EQUALS = re.compile(r"=?%[\d.]*[a-z]")
 #: attributes of the record.
 _PLACEHOLDER_FIELD_NAME = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
 
-#: Matches an action that is written in the template itself, as in "action=claimed", and not as an argument.
+#: Matches an action that is written in the template itself, as in ``action=lease_expired``, and not as an argument.
 _LITERAL_ACTION = re.compile(r"action=(\w+)")
 
 #: Maps the fields of a line about a job to attributes of the record. ``name`` is taken by ``LogRecord``.

@@ -84,13 +84,13 @@ SABOTAGES = {
     "a mark without a fence": (
         "mark",
         "django_backwave.store.running.marks.fence",
-        SimpleNamespace(guard_of_one=lambda _: "j.id = %(id)s"),
+        SimpleNamespace(single_job_guard_sql=lambda _: "j.id = %(id)s"),
         6,
     ),
     "a mark after the lease": (
         "mark",
         "django_backwave.store.running.marks.fence",
-        SimpleNamespace(guard_of_one=without_expiry),
+        SimpleNamespace(single_job_guard_sql=without_expiry),
         9,
     ),
     "marks are not read": ("done", "django_backwave.features.steps.store.marks.load", lambda *_, **__: [], 0),
