@@ -21,7 +21,7 @@ _PLACEHOLDER_WITH_EQUALS = re.compile(r"=?%[\d.]*[a-z]")
 #: copied to attributes of the log record.
 _PLACEHOLDER_FIELD_NAME = re.compile(r"(?:(\w+)=)?%[\d.]*[a-z]")
 
-#: Matches a constant ``action`` field in a log template, as in "action=claimed", but not "action=%s".
+#: Matches a constant ``action`` field in a log template, as in ``action=lease_expired``, but not "action=%s".
 _LITERAL_ACTION = re.compile(r"action=(\w+)")
 
 #: The log record attribute that receives each ``field=value`` of a log line about a job. The field ``name``
